@@ -23,7 +23,7 @@ pub(crate) use self::{
         cutoff::{Custody, Cutoff, Reach},
         error::EngineError,
         holders::{Holders, QueueHolder},
-        inspection::{Listing, Measure, MeasureValue, Peek, PeekRequest, Peeked, ScheduleStats},
+        inspection::{DeliveryState, Listing, Metric, MetricValue, Peek, PeekRequest, Peeked, ScheduleStats},
         leasing::{
             AckOrder, Backoff, DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseMode, LeaseToken, Leased, Outcome,
             SeekTarget, Urgency,
@@ -40,7 +40,7 @@ pub(crate) use self::{
 pub use self::{
     engine::{
         error::EngineError as BrokerError,
-        inspection::{QueueStats, Standing},
+        inspection::{DeliveryState as Standing, QueueStats},
     },
     facade::Broker,
 };

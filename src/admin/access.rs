@@ -150,15 +150,15 @@ impl Access {
     /// Applies the project's quotas to a call or a publish.
     pub async fn charge(&self, project: &str, cost: Cost<'_>) -> Result<(), Failure> {
         let Self::Principal(guard, _) = self else { return Ok(()) };
-        guard.meter().admit(project, cost).await.map(drop).map_err(|error| AdmissionError::from(error).into())
+        guard.quotas().admit(project, cost).await.map(drop).map_err(|error| AdmissionError::from(error).into())
     }
 
     /// Applies the quota for stored bytes to a publish. `exempt` is the project that the messages leave, if any.
     pub fn check_storage(&self, topic: &TopicName, exempt: Option<&str>) -> Result<(), Failure> {
         let Self::Principal(guard, _) = self else { return Ok(()) };
-        let checked = guard.meter().check_storage(topic.as_str(), exempt);
+        let checked = guard.quotas().check_storage(topic.as_str(), exempt);
         checked.map_err(|full| {
-            let text = guard.meter().describe_full(&full, topic.project());
+            let text = guard.quotas().describe_full(&full, topic.project());
             let text = if full.project == topic.project() { format!("{text} {SEE_HOLDERS}") } else { text };
             Failure::new(StatusCode::TOO_MANY_REQUESTS, text)
         })

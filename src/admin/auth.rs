@@ -17,7 +17,7 @@ use super::{
     access::Access,
     http::{
         peer::Peer,
-        response::{Answer, Failure},
+        response::{Failure, Response},
     },
 };
 use crate::auth::{Caller, Mode, is_token, sign_on::SignOn};
@@ -236,12 +236,12 @@ pub fn cookies(headers: &HeaderMap) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Sets the cookie of a session, or with an empty one takes it away.
-pub fn set_session(to: &mut Answer, token: &str, secure: bool) {
+pub fn set_session(to: &mut Response, token: &str, secure: bool) {
     set_cookie(to, COOKIE, token, "SameSite=Strict", secure);
 }
 
 /// An empty value removes the cookie.
-pub fn set_cookie(to: &mut Answer, name: &str, value: &str, attributes: &str, secure: bool) {
+pub fn set_cookie(to: &mut Response, name: &str, value: &str, attributes: &str, secure: bool) {
     let secure = if secure { "; Secure" } else { "" };
     let age = if value.is_empty() { "; Max-Age=0" } else { "" };
     if let Ok(cookie) = HeaderValue::from_str(&format!("{name}={value}; Path=/; HttpOnly; {attributes}{secure}{age}")) {

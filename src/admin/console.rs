@@ -51,7 +51,7 @@ use axum::{
 };
 
 use self::{
-    context::Visit,
+    context::Context,
     exchange::{Failure, MAX_FORM_BYTES},
 };
 use super::{
@@ -122,7 +122,7 @@ pub(super) fn routes(admin: &Arc<Admin>) -> Router<Arc<Admin>> {
         .fallback(not_found)
         .layer(from_fn_with_state(admin.clone(), once::guard))
         .layer(from_fn_with_state(admin.clone(), gate::authenticate))
-        .route("/login", get(login::answer).post(login::answer))
+        .route("/login", get(login::respond).post(login::respond))
         .route("/login/start", get(sign_on::start))
         .route("/login/callback", get(sign_on::callback))
         .nest(concat!("/assets/", env!("CARGO_PKG_VERSION")), assets::routes())
@@ -130,6 +130,6 @@ pub(super) fn routes(admin: &Arc<Admin>) -> Router<Arc<Admin>> {
         .layer(from_fn_with_state(admin.console.clone(), gate::check_request))
 }
 
-async fn not_found(_: Visit) -> Failure {
+async fn not_found(_: Context) -> Failure {
     Failure::nothing()
 }

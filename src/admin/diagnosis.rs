@@ -99,7 +99,7 @@ async fn exceeded_quotas(
         let is_shown = full.project == name.project() || access.held(topic.as_str()).await.contains(Permission::TopicsGet);
         let cause = match admin.guard() {
             _ if !is_shown => "Another project has reached its quota for stored bytes.".into(),
-            Some(guard) => guard.meter().describe_full(&full, topic.project()),
+            Some(guard) => guard.quotas().describe_full(&full, topic.project()),
             None => format!("Project {} has reached its quota for stored bytes.", full.project),
         };
         evidence.push(format!("{effect}, because {topic} feeds a project that is full. {cause}"));
@@ -107,7 +107,7 @@ async fn exceeded_quotas(
 
     if access.visible("subscriptions").contains(topic.project()) {
         let mut full = [Quota::StoredBytes].into_iter().chain(is_backlog_full.then_some(Quota::BacklogBytes));
-        evidence.extend(full.find_map(|quota| admin.guard()?.meter().describe_largest(quota, topic.as_str())));
+        evidence.extend(full.find_map(|quota| admin.guard()?.quotas().describe_largest(quota, topic.as_str())));
     }
 
     (!evidence.is_empty()).then(|| Finding {

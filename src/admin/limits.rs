@@ -24,8 +24,8 @@ pub(super) async fn exceeded_limits(
     let counts = [(Kind::Topic, Quota::Topics, needs.topics), (Kind::Subscription, Quota::Subscriptions, needs.subscriptions)];
     for (kind, quota, by_project) in counts {
         for (project, new) in by_project {
-            if guard.meter().would_exceed(&project, kind, quota, new).await? {
-                let limit = guard.meter().limits(&project).of(quota);
+            if guard.quotas().would_exceed(&project, kind, quota, new).await? {
+                let limit = guard.quotas().limits(&project).of(quota);
                 exceeded.push(format!(
                     "{new} more {} would exceed the quota of project {project}, which is {limit}. Raise it, or use the admin password.",
                     quota.name()
@@ -43,7 +43,7 @@ async fn exceeded_byte_quotas(
     project: &str,
     added: AddedBytes,
 ) -> Result<Vec<String>, ConnectorError> {
-    let Some(limits) = admin.guard().map(|guard| guard.meter().limits(project)) else { return Ok(Vec::new()) };
+    let Some(limits) = admin.guard().map(|guard| guard.quotas().limits(project)) else { return Ok(Vec::new()) };
 
     let mut additions = vec![(Quota::StoredBytes, added.stored), (Quota::BacklogBytes, added.backlog)];
     additions.retain(|(quota, added)| limits.of(*quota) > 0 && *added > 0);

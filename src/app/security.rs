@@ -67,7 +67,7 @@ impl Security {
             crate::util::task::spawn(follow_policies(watched, self.options.clone(), guard.clone()));
         }
 
-        guard.meter().ready().await;
+        guard.quotas().ready().await;
         Ok(Gate::new(guard))
     }
 }

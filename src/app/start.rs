@@ -123,7 +123,7 @@ pub fn services(connector: &Arc<Connector>, gate: &Gate, faults: Option<&Arc<Fau
 pub(crate) fn broker_error(error: connector::ConnectorError) -> EngineError {
     let text = error.internal().map_or_else(|| error.to_string(), str::to_owned);
     match error {
-        connector::ConnectorError::Internal(_) => EngineError::Damaged(text),
+        connector::ConnectorError::Internal(_) => EngineError::Corrupt(text),
         connector::ConnectorError::Full(_) => EngineError::Full(text),
         _ => EngineError::Unavailable(text),
     }

@@ -57,7 +57,7 @@ impl Requester<'_> {
         self.authorize(required).await?;
 
         let creating = match self {
-            Self::Caller(guard, _) if guard.meter().is_on() => guard.meter().admit(&required.project, required.cost()).await?,
+            Self::Caller(guard, _) if guard.quotas().is_on() => guard.quotas().admit(&required.project, required.cost()).await?,
             _ => None,
         };
         self.check_attachment(required).await?;
@@ -109,7 +109,7 @@ impl Requester<'_> {
             && required.attaches
         {
             let created = required.created.as_ref().map(|(kind, name)| (*kind, name.as_str()));
-            guard.meter().check_attach(&required.project, created).await?;
+            guard.quotas().check_attach(&required.project, created).await?;
         }
         Ok(())
     }

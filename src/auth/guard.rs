@@ -12,7 +12,7 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 use super::{
     AuthConfig, Authenticator, Caller, Mode, ProjectPolicies,
     policy::{ACT_AS, Grants},
-    quotas::{Exceeded, Meter},
+    quotas::{Exceeded, Quotas},
 };
 use crate::{
     audit::Record,
@@ -66,7 +66,7 @@ pub struct Guard {
     remembered: RwLock<Remembered>,
     /// What audit mode logged lately, and since when.
     audited: Mutex<(Option<Instant>, HashSet<String>)>,
-    meter: Meter,
+    quotas: Quotas,
 }
 
 /// Policies of resources by full name. The generation counts what was forgotten, so that a read that began before a change
@@ -92,14 +92,14 @@ impl Guard {
             connector.resources.set_custom_roles(CustomRoles::Defined(roles));
         }
 
-        let meter = Meter::new(config.limits, connector.clone());
-        meter.set_overrides(&projects.quotas);
+        let quotas = Quotas::new(config.limits, connector.clone());
+        quotas.set_overrides(&projects.quotas);
 
         let guard = Arc::new(Self {
             mode: config.mode(),
             authenticator,
             projects: RwLock::new(Arc::new(projects)),
-            meter,
+            quotas,
             connector,
             remembered: RwLock::default(),
             audited: Mutex::default(),
@@ -124,8 +124,8 @@ impl Guard {
         self.mode
     }
 
-    pub fn meter(&self) -> &Meter {
-        &self.meter
+    pub fn quotas(&self) -> &Quotas {
+        &self.quotas
     }
 
     pub(crate) fn policies(&self) -> Arc<ProjectPolicies> {
@@ -135,7 +135,7 @@ impl Guard {
     /// Takes over changed policies of projects.
     pub fn replace_projects(&self, projects: ProjectPolicies) {
         self.connector.resources.set_custom_roles(CustomRoles::Defined(projects.custom_roles()));
-        self.meter.set_overrides(&projects.quotas);
+        self.quotas.set_overrides(&projects.quotas);
         *self.projects.write() = Arc::new(projects);
         // Resource policies were compiled with the previous roles.
         self.forget_all();
@@ -224,7 +224,7 @@ impl Guard {
                 || self.permissions(caller, topic).await.is_ok_and(|held| held.contains(Permission::TopicsGet))
         };
 
-        match self.meter.describe_largest(quota, topic) {
+        match self.quotas.describe_largest(quota, topic) {
             Some(largest) if may_list.await => format!("{error} {largest} {SEE_HOLDERS}"),
             _ => format!("{error} {SEE_HOLDERS}"),
         }

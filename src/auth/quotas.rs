@@ -70,7 +70,7 @@ pub enum Cost<'a> {
 }
 
 /// Counts what projects use.
-pub struct Meter {
+pub struct Quotas {
     defaults: ProjectLimits,
     /// The projects with limits of their own.
     overridden: RwLock<HashMap<String, ProjectLimits>>,
@@ -117,9 +117,9 @@ impl Bucket {
 /// Keeps other creations of the same project out until it is dropped.
 pub type Creating = Option<tokio::sync::OwnedMutexGuard<()>>;
 
-impl Meter {
+impl Quotas {
     pub(super) fn new(defaults: ProjectLimits, connector: Arc<Connector>) -> Self {
-        let meter = Self {
+        let quotas = Self {
             defaults,
             overridden: RwLock::default(),
             in_policy: RwLock::default(),
@@ -129,8 +129,8 @@ impl Meter {
             storage: StorageQuota::new(&connector.monitor, &connector.supervisor),
             connector,
         };
-        meter.set_overrides(&Overrides::new());
-        meter
+        quotas.set_overrides(&Overrides::new());
+        quotas
     }
 
     /// Applies the quotas of the policy file.
@@ -333,7 +333,7 @@ impl Meter {
     }
 }
 
-impl Drop for Meter {
+impl Drop for Quotas {
     fn drop(&mut self) {
         self.backlog.stop.cancel();
         self.storage.stop.cancel();

@@ -270,12 +270,12 @@ async fn each_project_has_its_own_limits() {
     let connector = Connector::open(Embedded::memory(), Default::default()).await.unwrap();
     let mut per_second = ProjectLimits::default();
     *per_second.of_mut(crate::model::quota::Quota::RequestsPerSecond) = 2;
-    let meter = quotas::Meter::new(per_second, connector);
+    let quotas = quotas::Quotas::new(per_second, connector);
     for project in ["a", "b"] {
         for _ in 0..2 {
-            assert!(meter.admit(project, Cost::Call).await.is_ok());
+            assert!(quotas.admit(project, Cost::Call).await.is_ok());
         }
-        let Err(QuotaError::Exceeded(exceeded)) = meter.admit(project, Cost::Call).await else { panic!("no limit") };
+        let Err(QuotaError::Exceeded(exceeded)) = quotas.admit(project, Cost::Call).await else { panic!("no limit") };
         assert_eq!((exceeded.limit, exceeded.value, exceeded.project.as_str()), ("LIMIT_REQUESTS_PER_SECOND", 2, project));
     }
 }

@@ -59,7 +59,7 @@ use self::{
 };
 use super::{
     AckOrder, Append, AppendOptions, Attached, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand,
-    Engine, EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest,
+    Engine, EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek, PeekRequest,
     Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
     common::outages::{Knowledge, Outages},
     engine::{
@@ -111,7 +111,7 @@ impl From<LogError> for EngineError {
     fn from(error: LogError) -> Self {
         match error {
             LogError::Full(text) => Self::Full(text),
-            LogError::Damaged(text) => Self::unreadable(text),
+            LogError::Corrupt(text) => Self::unreadable(text),
             LogError::Unavailable(text) => Self::Unavailable(text),
         }
     }
@@ -533,8 +533,8 @@ impl Engine for Embedded {
         Some(self.guarantee.clone())
     }
 
-    fn measures(&self) -> Vec<Measure> {
-        inspection::measures(&self.shared)
+    fn metrics(&self) -> Vec<Metric> {
+        inspection::metrics(&self.shared)
     }
 
     fn bulk(&self) -> Option<&dyn super::engine::bulk::Bulk> {

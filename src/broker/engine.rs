@@ -34,7 +34,7 @@ use self::{
     deduplication::Deduplicated,
     error::EngineError,
     holders::Holders,
-    inspection::{Listing, Measure, Peek, PeekRequest, QueueStats, ScheduleStats},
+    inspection::{Listing, Metric, Peek, PeekRequest, QueueStats, ScheduleStats},
     leasing::{DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
     publishing::{Append, AppendOptions, Route},
     records::{Change, ChangeOptions, Event, Kind, QueueRef, Record, TopicRef},
@@ -295,7 +295,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     }
 
     /// The engine's own state on this node. Does not block.
-    fn measures(&self) -> Vec<Measure> {
+    fn metrics(&self) -> Vec<Metric> {
         Vec::new()
     }
 

@@ -135,7 +135,7 @@ impl<'u> Location<'u> {
             Self::Embedded(path) => {
                 let path = path.to_owned();
                 let opened = tokio::task::spawn_blocking(move || embedded::repair::open_read_only(&path)).await;
-                let (broker, lock) = opened.map_err(|error| EngineError::Damaged(error.to_string()))??;
+                let (broker, lock) = opened.map_err(|error| EngineError::Corrupt(error.to_string()))??;
                 Ok(ReadOnly { broker, lock: Some(lock) })
             }
             Self::Memory => Err(EngineError::Unavailable("BROKER_URL is memory:, which exists only inside a node".into())),
@@ -170,7 +170,7 @@ async fn open_embedded(path: &Path, options: &Options) -> Result<Arc<dyn Engine>
     let path = path.to_owned();
     let open = if options.expects_service { Embedded::expecting_service } else { Embedded::open };
     let opened = tokio::task::spawn_blocking(move || open(&path, durability)).await;
-    Ok(opened.map_err(|error| EngineError::Damaged(error.to_string()))??)
+    Ok(opened.map_err(|error| EngineError::Corrupt(error.to_string()))??)
 }
 
 fn server_durability(options: &Options) -> durability::Durability {

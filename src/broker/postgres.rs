@@ -53,7 +53,7 @@ use self::{
 };
 use super::{
     AckOrder, Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
-    EngineError, Event, Expect, Filter, Guarantee, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek,
+    EngineError, Event, Expect, Filter, Guarantee, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
     PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
     common::outages::Outages,
@@ -437,8 +437,8 @@ impl Engine for Postgres {
         self.node.has_objection.load(Relaxed)
     }
 
-    fn measures(&self) -> Vec<Measure> {
-        self.node.measures()
+    fn metrics(&self) -> Vec<Metric> {
+        self.node.metrics()
     }
 
     fn outbox(&self) -> Option<Arc<dyn Outbox>> {

@@ -52,7 +52,7 @@ use tokio_util::sync::CancellationToken;
 use self::{address::Address, connection::Shards, node::Node};
 use super::{
     AckOrder, Append, AppendOptions, Capabilities, Change, ChangeOptions, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand,
-    Effect, Engine, EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek,
+    Effect, Engine, EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
     PeekRequest, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
     common::{durability::Probed, outages::Outages},
@@ -361,8 +361,8 @@ impl Engine for Redis {
         self.node.executor.shards.check_persistence().is_err()
     }
 
-    fn measures(&self) -> Vec<Measure> {
-        self.node.executor.shards.measures().into_iter().chain([self.node.publishing.fullness.measure()]).collect()
+    fn metrics(&self) -> Vec<Metric> {
+        self.node.executor.shards.metrics().into_iter().chain([self.node.publishing.fullness.measure()]).collect()
     }
 
     fn bulk(&self) -> Option<&dyn super::engine::bulk::Bulk> {

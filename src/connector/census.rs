@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::{
     broker::{
-        Engine, EngineError, Listing, Peek, PeekRequest, Peeked, QueueRef, ScheduleStats, Standing,
+        DeliveryState, Engine, EngineError, Listing, Peek, PeekRequest, Peeked, QueueRef, ScheduleStats,
         engine::room::{Cost, Fetched, Room},
     },
     budget::{Account, Permit},
@@ -82,13 +82,13 @@ impl Counts {
         }
 
         let key = timing.key.filter(|key| self.keys.len() < MAX_KEYS || self.keys.contains_key(key));
-        let key = key.filter(|_| peeked.standing != Standing::Dead);
+        let key = key.filter(|_| peeked.standing != DeliveryState::Dead);
         let ahead_ms = key.and_then(|key| self.keys.get(&key).copied());
         let waits = match peeked.standing {
-            Standing::Leased { .. } | Standing::Dead => false,
-            Standing::Delayed { .. } if peeked.failures > 0 => false,
+            DeliveryState::Leased { .. } | DeliveryState::Dead => false,
+            DeliveryState::Delayed { .. } if peeked.failures > 0 => false,
             // The message ahead of it was not listed, so that is deferred.
-            Standing::InLine if key.is_some() && ahead_ms.is_none() && self.engine.unlisted > 0 => true,
+            DeliveryState::InLine if key.is_some() && ahead_ms.is_none() && self.engine.unlisted > 0 => true,
             _ => timing.wait_until_ms > now_ms || ahead_ms == Some(WAITING),
         };
 

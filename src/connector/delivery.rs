@@ -28,14 +28,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{dead_letter::Forwarder, outage::OutageDetector, stream::Replacements, subscription_state::Channels};
+use self::{dead_letter::Forwarder, outage::OutageDetector, stream::Replacements, subscription_state::States};
 use super::{
     ConnectorConfig, observer::Observer, peers::Peers, publish::Publisher, resources::Resources, supervisor::Supervisor,
     transforms::Transforms,
 };
 use crate::broker::Engine;
 
-/// What all deliveries of a node share. The state of each subscription is in its [`Channel`](channel::Channel).
+/// What all deliveries of a node share. The state of each subscription is in its [`SubscriptionState`](subscription_state::SubscriptionState).
 pub(crate) struct Delivery {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
@@ -44,7 +44,7 @@ pub(crate) struct Delivery {
     publisher: Arc<Publisher>,
     transforms: Arc<Transforms>,
     observer: Arc<Observer>,
-    channels: Mutex<Channels>,
+    states: Mutex<States>,
     starts: sink::Starts,
     rotation: sink::Rotation,
     pub outages: OutageDetector,
@@ -75,7 +75,7 @@ impl Delivery {
             publisher,
             transforms,
             observer,
-            channels: Mutex::default(),
+            states: Mutex::default(),
             starts: sink::Starts::default(),
             rotation: sink::Rotation::default(),
             outages: OutageDetector::default(),

@@ -202,7 +202,7 @@ impl From<EngineError> for ConnectorError {
         match error {
             EngineError::Unavailable(text) => Self::Unavailable(text),
             EngineError::Full(text) => Self::Full(text),
-            EngineError::Damaged(text) => Self::Internal(text),
+            EngineError::Corrupt(text) => Self::Internal(text),
             EngineError::UnsupportedVersion(_) => Self::Internal(error.to_string()),
             EngineError::Gone | EngineError::Conflict(_) | EngineError::Stale => Self::Contended,
         }

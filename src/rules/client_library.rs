@@ -4,7 +4,7 @@ use super::flow_control::Limits;
 
 /// The library behind a stream, as far as its request tells.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Reader {
+pub(crate) enum ClientLibrary {
     /// Its messages simply expire.
     #[default]
     Other,
@@ -89,7 +89,7 @@ const OTHER: Habits = Habits {
 const CERTAIN: Habits = Habits { evidence: Evidence::ReadMessage, receipts: Receipts::Sent, ..OTHER };
 const PROMPT: Habits = Habits { has_prompt_receipts: true, discards_rejected: true, ..CERTAIN };
 
-impl Reader {
+impl ClientLibrary {
     pub(crate) const fn habits(self) -> &'static Habits {
         match self {
             Self::Other => &OTHER,

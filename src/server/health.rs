@@ -74,7 +74,7 @@ impl Readiness {
         }
         let Ok(ready) = tokio::time::timeout(READY_TIMEOUT, broker.ready()).await else { return false };
         let ready = ready.and(self.newer_records.check());
-        let unreadable = matches!(ready, Err(EngineError::Damaged(_) | EngineError::UnsupportedVersion(_)));
+        let unreadable = matches!(ready, Err(EngineError::Corrupt(_) | EngineError::UnsupportedVersion(_)));
         if !self.unreadable.swap(unreadable, Ordering::Relaxed)
             && unreadable
             && let Err(error) = &ready

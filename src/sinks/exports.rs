@@ -210,11 +210,11 @@ impl Role for Workers {
         // Each returns at once unless the subscription is of its kind.
         connector
             .delivery
-            .drive_serially(&name, stop.clone(), |channel| Some(Exporter::<true>::new(&self.0, &connector, channel, &stop)))
+            .drive_serially(&name, stop.clone(), |state| Some(Exporter::<true>::new(&self.0, &connector, state, &stop)))
             .await;
         connector
             .delivery
-            .drive_serially(&name, stop.clone(), |channel| Some(Exporter::<false>::new(&self.0, &connector, channel, &stop)))
+            .drive_serially(&name, stop.clone(), |state| Some(Exporter::<false>::new(&self.0, &connector, state, &stop)))
             .await;
     }
 }

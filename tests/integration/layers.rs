@@ -2,97 +2,37 @@
 
 use std::{fs, path::Path};
 
-/// The layers and what each may name, beside itself.
-const LAYERS: &[(&str, &[&str])] = &[
-    ("main", &[]),
-    (
-        "cli",
-        &[
-            "app",
-            "audit",
-            "backup",
-            "exports",
-            "settings",
-            "tls",
-            "auth",
-            "bench",
-            "client",
-            "mirror",
-            "resources",
-            "api",
-            "connector",
-            "rules",
-            "broker",
-            "factory",
-            "embedded",
-            "model",
-        ],
-    ),
-    (
-        "app",
-        &[
-            "server",
-            "audit",
-            "settings",
-            "tls",
-            "api",
-            "push",
-            "exports",
-            "admin",
-            "auth",
-            "bench",
-            "client",
-            "mirror",
-            "resources",
-            "connector",
-            "rules",
-            "broker",
-            "telemetry",
-            "factory",
-            "model",
-        ],
-    ),
-    ("server", &["settings", "tls", "api", "push", "admin", "auth", "connector", "broker", "telemetry", "model"]),
-    // The load generator is a client: it knows the protocol and what a message is.
-    ("bench", &["client", "server", "api", "model"]),
-    // So is what copies messages, and what compares resources with a file.
-    ("mirror", &["resources", "admin", "client", "api", "rules", "model"]),
-    ("resources", &["audit", "client", "api", "rules", "model"]),
-    ("client", &["tls", "auth"]),
-    ("settings", &["factory", "tls", "auth", "connector", "telemetry", "model"]),
-    ("api", &["audit", "auth", "connector", "rules", "broker", "model"]),
-    ("push", &["tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
-    ("exports", &["tls", "connector", "rules", "factory", "broker", "model"]),
-    ("backup", &["audit", "connector", "rules", "broker", "model"]),
-    ("admin", &["audit", "backup", "tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
-    ("auth", &["audit", "tls", "connector", "rules", "broker", "model"]),
-    ("audit", &["model"]),
-    ("connector", &["audit", "rules", "broker", "telemetry", "model"]),
-    ("rules", &["model"]),
-    ("factory", &["embedded", "postgres", "redis", "broker", "model"]),
-    ("embedded", &["queue", "broker", "model"]),
-    ("postgres", &["tls", "queue", "broker", "model"]),
-    ("queue", &["broker", "model"]),
-    ("redis", &["tls", "broker", "model"]),
-    ("broker", &["model"]),
-    ("model", &[]),
-    // Spans and metrics on their way out: what they are of is said by others.
-    ("telemetry", &["tls", "model"]),
-    // The edge of the process: certificates, and nothing of Pub/Sub.
-    ("tls", &[]),
-    ("dependencies", &[]),
-    ("platform", &[]),
-    ("retry", &[]),
-    ("stderr", &[]),
-    ("supervision", &[]),
-    ("task", &[]),
-    ("text_file", &[]),
+/// The layers from top to bottom. Each may name only those on later lines. A part of a folder that is listed is its own layer.
+const LAYERS: &[&str] = &[
+    "cli",
+    "app",
+    "tools/mirror tools/bench",
+    "tools/resource_file",
+    "tools/client",
+    "server",
+    "settings",
+    "admin api sinks/push sinks/exports",
+    "recovery",
+    "auth",
+    "connector",
+    "broker/factory",
+    "broker/embedded broker/postgres broker/redis",
+    "broker/queue",
+    "broker rules",
+    "audit telemetry",
+    "budget",
+    "tls model",
+    "util dependencies main tools sinks",
 ];
+
+/// What a client of any endpoint must not name, although it is above them.
+const NODE_ONLY: &[&str] = &["admin", "sinks", "recovery", "connector", "broker"];
 
 /// The connector's parts from top to bottom, as module and type. None may name a part above it, or the facade.
 const CONNECTOR_PARTS: &[(&str, &str)] = &[
     ("emulation", "Connector"),
     ("monitor", "Monitor"),
+    ("diagnosis", "Diagnostics"),
     ("operations", "Operations"),
     ("delivery", "Delivery"),
     ("publish", "Publisher"),
@@ -143,9 +83,6 @@ const POSTGRES_PARTS: &[&str] = &[
 /// The embedded log's facade and parts from top to bottom. None may name one above it.
 const LOG_PARTS: &str = "Log Backend simulated memory scan read reserve disk stepping writer allocator worker shared head \
     committer pool positions schedule wait recovery watermark window segment directory volume correction frame fs types";
-
-/// Layers that import only each other, and that every layer may import.
-const UTILITIES: &[&str] = &["platform", "retry", "stderr", "supervision", "task", "text_file"];
 
 /// The crate's root names everything; the others are compiled for tests only, which stand on a real engine.
 const SKIPPED: &[&str] = &["lib.rs", "tests.rs", "rig.rs"];
@@ -270,6 +207,8 @@ fn an_import_that_runs_outwards_is_found_however_it_is_written() {
         ("connector.rs", "use crate::broker::{Broker, embedded::Embedded};"),
         ("api/rest.rs", "use super::super::super::app;"),
         ("model.rs", "use super::rules;"),
+        ("admin/api.rs", "use crate::api::status;"),
+        ("tools/mirror.rs", "use crate::connector::Connector;"),
         ("main.rs", "use landline::connector::Connector;"),
     ] {
         assert_eq!(violations(file, text).len(), 1, "{file}: {text}");
@@ -312,30 +251,25 @@ fn violations(file: &str, text: &str) -> Vec<String> {
     // A quoted path is a log target, not an import.
     let text = &text.split(TESTS).next().unwrap_or_default().replace("\"landline::", "\"");
     let module: Vec<_> = file.trim_end_matches(".rs").split('/').collect();
-    let own = layer(&module);
-    let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == own) else {
-        return vec![format!("{file}: the layer {own} is not in the table")];
+    let Some((own, own_line)) = layer(&module) else {
+        return vec![format!("{file}: its layer is not in the table")];
     };
     let mut named = Vec::new();
     for path in paths(&module, text) {
         let path: Vec<_> = path.iter().map(String::as_str).collect();
-        let layer = layer(&path);
         // Other names at the root come from modules within a file, whose `super` is the file.
-        let known = LAYERS.iter().any(|(name, _)| *name == layer);
-        if known && layer != own && !allowed.contains(&layer) && !UTILITIES.contains(&layer) {
+        let Some((layer, line)) = layer(&path) else { continue };
+        if (layer != own && line <= own_line) || (module[0] == "tools" && NODE_ONLY.contains(&path[0])) {
             named.push(format!("{file}: {}", path.join("::")));
         }
     }
     named
 }
 
-/// The layer of a module: its first part, but each engine is one of its own.
-fn layer<'p>(module: &[&'p str]) -> &'p str {
-    match module {
-        ["broker", engine @ ("embedded" | "postgres" | "redis" | "queue" | "factory"), ..] => engine,
-        [first, ..] => first,
-        [] => "",
-    }
+/// The layer of a module, and its line in the table.
+fn layer(module: &[&str]) -> Option<(&'static str, usize)> {
+    let layers = LAYERS.iter().enumerate().flat_map(|(line, names)| names.split(' ').map(move |name| (name, line)));
+    layers.filter(|(name, _)| module.starts_with(&name.split('/').collect::<Vec<_>>())).max_by_key(|(name, _)| name.len())
 }
 
 /// Every path that begins at the crate's root or climbs towards it, from the root on.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Viewer;
 use crate::{
-    broker::Standing,
+    broker::DeliveryState,
     connector::{operations::backlog::Schedule, peek::PeekedMessage},
     model::EncodedMessage,
 };
@@ -39,11 +39,11 @@ pub(super) async fn peeked(viewer: &Viewer, peeked: &PeekedMessage, schedule: &S
     let due_ms = schedule.due_ms_of(peeked);
     let (state, until_ms) = match peeked.standing {
         _ if due_ms.is_some() => ("scheduled", due_ms),
-        Standing::Waiting => ("available", None),
-        Standing::InLine => ("waiting_for_ordering_key", None),
-        Standing::Delayed { until_ms } => ("in_backoff", Some(until_ms)),
-        Standing::Leased { deadline_at_ms } => ("in_flight", Some(deadline_at_ms)),
-        Standing::Dead => ("dead_letter", None),
+        DeliveryState::Waiting => ("available", None),
+        DeliveryState::InLine => ("waiting_for_ordering_key", None),
+        DeliveryState::Delayed { until_ms } => ("in_backoff", Some(until_ms)),
+        DeliveryState::Leased { deadline_at_ms } => ("in_flight", Some(deadline_at_ms)),
+        DeliveryState::Dead => ("dead_letter", None),
     };
     let mut value = published(viewer, &peeked.message_id, peeked.publish_time_ms, &peeked.message).await;
     value["state"] = state.into();

@@ -4,8 +4,8 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
-    context::Visit,
-    exchange::{Answer, Failure, Frame, render},
+    context::Context,
+    exchange::{Failure, Frame, Response, render},
 };
 use crate::{admin::access::Access, auth::Grant};
 
@@ -18,11 +18,11 @@ struct Page {
     grants: Vec<Grant>,
 }
 
-pub async fn page(visit: Visit) -> Result<Answer, Failure> {
-    visit.require_operator()?;
+pub async fn page(context: Context) -> Result<Response, Failure> {
+    context.require_operator()?;
 
-    let mut page = Page { frame: visit.frame("account", "Account"), principals: Vec::new(), grants: Vec::new() };
-    if let Access::Principal(guard, caller) = &visit.access {
+    let mut page = Page { frame: context.frame("account", "Account"), principals: Vec::new(), grants: Vec::new() };
+    if let Access::Principal(guard, caller) = &context.access {
         page.principals = caller.members().into();
         // Groups can be many, and would hide the others.
         page.principals.sort_by_key(|principal| principal.starts_with("group:"));

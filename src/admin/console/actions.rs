@@ -8,8 +8,8 @@ use http::StatusCode;
 use serde::Deserialize;
 
 use super::{
-    context::{BROKER_TIMEOUT, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{BROKER_TIMEOUT, Context},
+    exchange::{Failure, Frame, Response, render},
     names::{self, Resource},
     once,
     problem::Problem,
@@ -72,10 +72,10 @@ pub struct Actions {
 
 impl Actions {
     /// Empty forms for the resource `name`.
-    pub async fn of(visit: &Visit, name: &str, generation: String) -> Self {
+    pub async fn of(context: &Context, name: &str, generation: String) -> Self {
         let collection = name.split('/').nth(2).unwrap_or_default();
-        let is_kept = matches!(collection, "topics" | "subscriptions") && visit.connector.resources.undo_window_ms() > 0;
-        let final_reason = if is_kept && visit.operator.is_some() { final_reason(visit, name).await } else { None };
+        let is_kept = matches!(collection, "topics" | "subscriptions") && context.connector.resources.undo_window_ms() > 0;
+        let final_reason = if is_kept && context.operator.is_some() { final_reason(context, name).await } else { None };
 
         Self {
             generation,
@@ -98,16 +98,16 @@ impl Actions {
 }
 
 /// Only a subscription's messages need space. A refresh leaves the forms as they are.
-async fn final_reason(visit: &Visit, name: &str) -> Option<String> {
-    let name = SubscriptionName::parse(name).ok().filter(|_| !visit.ask.headers.contains_key("hx-request"))?;
-    match tokio::time::timeout(BROKER_TIMEOUT, visit.connector.operations.finality(&name, u64::MAX)).await {
+async fn final_reason(context: &Context, name: &str) -> Option<String> {
+    let name = SubscriptionName::parse(name).ok().filter(|_| !context.request.headers.contains_key("hx-request"))?;
+    match tokio::time::timeout(BROKER_TIMEOUT, context.connector.operations.finality(&name, u64::MAX)).await {
         Ok(Ok(finality)) => finality.map(|finality| finality.to_string()),
         _ => None,
     }
 }
 
 /// The version of a resource's record, and its generation ID.
-pub async fn identify(visit: &Visit, name: &str) -> Result<(u64, String), Failure> {
+pub async fn identify(context: &Context, name: &str) -> Result<(u64, String), Failure> {
     #[derive(Deserialize)]
     struct Identity {
         incarnation: u64,
@@ -118,7 +118,7 @@ pub async fn identify(visit: &Visit, name: &str) -> Result<(u64, String), Failur
     // All kinds of resources have the same IDs.
     TopicName::new(project, id).map_err(|_| NameError::new(name))?;
 
-    let found = visit.connector.engine().get(kind, name).await.map_err(ConnectorError::from)?.ok_or_else(|| {
+    let found = context.connector.engine().get(kind, name).await.map_err(ConnectorError::from)?.ok_or_else(|| {
         let text = format!("The {} {name} does not exist. Someone may have deleted it.", collection.trim_end_matches('s'));
         Failure::new(StatusCode::NOT_FOUND, text)
     })?;
@@ -127,31 +127,31 @@ pub async fn identify(visit: &Visit, name: &str) -> Result<(u64, String), Failur
 
 /// Runs `change`, unless the page of its form is out of date. If the form is rejected, shows it again to a browser.
 pub async fn submit(
-    visit: &Visit,
+    context: &Context,
     target: &Target<'_>,
-    change: impl Future<Output = Result<Answer, Problem>>,
-) -> Result<Answer, Failure> {
-    let outcome = match check_current(visit, target).await {
+    change: impl Future<Output = Result<Response, Problem>>,
+) -> Result<Response, Failure> {
+    let outcome = match check_current(context, target).await {
         Ok(()) => change.await,
         Err(problem) => Err(problem),
     };
 
     match outcome {
-        Err(problem) if visit.is_browser() => Ok(show_again(visit, target, &problem).await),
+        Err(problem) if context.is_browser() => Ok(show_again(context, target, &problem).await),
         outcome => outcome.map_err(|problem| problem.failure),
     }
 }
 
-async fn check_current(visit: &Visit, target: &Target<'_>) -> Result<(), Problem> {
-    let (name, shown) = (target.name(), visit.ask.field("generation"));
-    if !shown.is_empty() && identify(visit, &name).await?.1 != shown {
+async fn check_current(context: &Context, target: &Target<'_>) -> Result<(), Problem> {
+    let (name, shown) = (target.name(), context.request.field("generation"));
+    if !shown.is_empty() && identify(context, &name).await?.1 != shown {
         let id = target.id;
         return Err(Problem::conflict(format!(
             "Nothing was changed, because {id} was deleted and created again after you opened its page. Open the page again."
         )));
     }
 
-    if !visit.ask.field("undoable").is_empty() && !Actions::of(visit, &name, shown.to_owned()).await.is_undoable {
+    if !context.request.field("undoable").is_empty() && !Actions::of(context, &name, shown.to_owned()).await.is_undoable {
         return Err(Problem::conflict(
             "Nothing was changed, because this can no longer be undone. To go ahead, submit it again.",
         ));
@@ -170,12 +170,12 @@ struct Page<'a> {
     problem: &'a str,
 }
 
-pub async fn show_again(visit: &Visit, target: &Target<'_>, problem: &Problem) -> Answer {
-    let actions = Actions::of(visit, &target.name(), visit.ask.field("generation").to_owned()).await;
+pub async fn show_again(context: &Context, target: &Target<'_>, problem: &Problem) -> Response {
+    let actions = Actions::of(context, &target.name(), context.request.field("generation").to_owned()).await;
     let page = Page {
-        frame: visit.frame(target.collection, target.id),
+        frame: context.frame(target.collection, target.id),
         resource: Resource::new(target.collection, target.project, target.id, "/action"),
-        actions: Actions { entered: once::entered(&visit.ask), marked_field: problem.field.clone(), ..actions },
+        actions: Actions { entered: once::entered(&context.request), marked_field: problem.field.clone(), ..actions },
         form: target.form,
         heading: FORMS.into_iter().find(|(form, _)| *form == target.form).map_or("", |(_, heading)| heading),
         problem: &problem.failure.text,
@@ -195,11 +195,11 @@ pub struct Question {
 }
 
 impl Question {
-    pub fn new(visit: &Visit, title: &str, paragraphs: Vec<String>, button: &'static str, back: String) -> Self {
-        Self { frame: visit.frame("", title), paragraphs, fields: once::entered(&visit.ask), button, back }
+    pub fn new(context: &Context, title: &str, paragraphs: Vec<String>, button: &'static str, back: String) -> Self {
+        Self { frame: context.frame("", title), paragraphs, fields: once::entered(&context.request), button, back }
     }
 
-    pub fn page(&self) -> Answer {
+    pub fn page(&self) -> Response {
         render(StatusCode::OK, self)
     }
 }

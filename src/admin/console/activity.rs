@@ -7,8 +7,8 @@ use axum::extract::Query;
 use http::StatusCode;
 
 use super::{
-    context::Visit,
-    exchange::{Answer, Failure, Frame, render},
+    context::Context,
+    exchange::{Failure, Frame, Response, render},
     format,
 };
 use crate::{admin::activity::ActivityQuery, audit::summary::Summary};
@@ -23,17 +23,17 @@ struct Page {
     next: Option<String>,
 }
 
-pub async fn page(Query(query): Query<ActivityQuery>, visit: Visit) -> Result<Answer, Failure> {
-    visit.require_operator()?;
-    let activity = query.run(&visit.connector, &visit.access).await?;
+pub async fn page(Query(query): Query<ActivityQuery>, context: Context) -> Result<Response, Failure> {
+    context.require_operator()?;
+    let activity = query.run(&context.connector, &context.access).await?;
 
-    let projects = visit.projects(&query.project).await?;
+    let projects = context.projects(&query.project).await?;
     let rows = activity.entries.iter().map(Summary::in_plain_words).collect();
 
-    let filters = visit.ask.query.iter().filter(|(name, _)| *name != "before");
+    let filters = context.request.query.iter().filter(|(name, _)| *name != "before");
     let filters = form_urlencoded::Serializer::new(String::new()).extend_pairs(filters).finish();
     let next = activity.next.map(|before| format!("/activity?before={before}&{filters}"));
-    Ok(render(StatusCode::OK, &Page { frame: visit.frame("activity", "Activity"), query, projects, rows, next }))
+    Ok(render(StatusCode::OK, &Page { frame: context.frame("activity", "Activity"), query, projects, rows, next }))
 }
 
 /// A resource's ID, and a line such as "topic in shop". Any other name is returned whole.

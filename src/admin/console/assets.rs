@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::{Router, routing::get};
 use http::{HeaderValue, StatusCode, header};
 
-use super::exchange::answer;
+use super::exchange::respond;
 use crate::admin::Admin;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -31,7 +31,7 @@ const FILES: &[(&str, &str, &str)] = &[
 pub fn routes() -> Router<Arc<Admin>> {
     FILES.iter().fold(Router::new(), |router, &(path, content_type, content)| {
         let serve = move || async move {
-            let mut response = answer(StatusCode::OK, content_type, content);
+            let mut response = respond(StatusCode::OK, content_type, content);
             response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("private, max-age=86400"));
             response
         };

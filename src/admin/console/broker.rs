@@ -1,7 +1,7 @@
 //! The broker's metrics with short labels and units, and those of them that need attention.
 
 use super::format;
-use crate::broker::{Measure, MeasureValue};
+use crate::broker::{Metric, MetricValue};
 
 enum Unit {
     Count,
@@ -44,17 +44,17 @@ const LABELS: &[(&str, &str, Unit)] = &[
 const ALERTS: &[(&str, &str, &str)] =
     &[("throttled_subscriptions", "warning", "Some subscriptions get no new messages until earlier ones are acknowledged.")];
 
-fn value(measure: &Measure) -> Option<f64> {
+fn value(measure: &Metric) -> Option<f64> {
     match measure.value {
-        MeasureValue::Counter(value) => Some(value as f64),
-        MeasureValue::Gauge(value) => Some(value),
-        MeasureValue::Histogram(_) => None,
+        MetricValue::Counter(value) => Some(value as f64),
+        MetricValue::Gauge(value) => Some(value),
+        MetricValue::Histogram(_) => None,
     }
 }
 
 /// Labels and values. A metric without a label of its own is shown with its help text.
-pub fn rows(measures: &[Measure]) -> Vec<(&'static str, String)> {
-    let row = |measure: &Measure| {
+pub fn rows(metrics: &[Metric]) -> Vec<(&'static str, String)> {
+    let row = |measure: &Metric| {
         let value = value(measure)?;
         let (label, unit) = match LABELS.iter().find(|(name, ..)| *name == measure.name) {
             Some((_, label, unit)) => (*label, unit),
@@ -70,12 +70,12 @@ pub fn rows(measures: &[Measure]) -> Vec<(&'static str, String)> {
         };
         Some((label, text))
     };
-    measures.iter().filter_map(row).collect()
+    metrics.iter().filter_map(row).collect()
 }
 
 /// The severity and text of each alert that applies.
-pub fn alerts(measures: &[Measure]) -> impl Iterator<Item = (&'static str, String)> {
-    let is_raised = |name: &str| measures.iter().any(|measure| measure.name == name && value(measure) > Some(0.0));
+pub fn alerts(metrics: &[Metric]) -> impl Iterator<Item = (&'static str, String)> {
+    let is_raised = |name: &str| metrics.iter().any(|measure| measure.name == name && value(measure) > Some(0.0));
     ALERTS.iter().filter(move |(name, ..)| is_raised(name)).map(|(_, severity, text)| (*severity, (*text).to_owned()))
 }
 
@@ -85,22 +85,22 @@ mod tests {
 
     #[test]
     fn metrics_get_labels_units_and_alerts() {
-        let measures = [
-            ("short_of_space", MeasureValue::Gauge(1.0)),
-            ("log_appended_bytes_total", MeasureValue::Counter(2048)),
-            ("corrupt_records_total", MeasureValue::Counter(0)),
-            ("postgres_max_size_bytes", MeasureValue::Gauge(0.0)),
-            ("other_bytes", MeasureValue::Gauge(5.0)),
+        let metrics = [
+            ("short_of_space", MetricValue::Gauge(1.0)),
+            ("log_appended_bytes_total", MetricValue::Counter(2048)),
+            ("corrupt_records_total", MetricValue::Counter(0)),
+            ("postgres_max_size_bytes", MetricValue::Gauge(0.0)),
+            ("other_bytes", MetricValue::Gauge(5.0)),
         ]
-        .map(|(name, value)| Measure { name, about: "Help", value });
-        let shown: Vec<_> = rows(&measures).iter().map(|(label, value)| format!("{label}: {value}")).collect();
+        .map(|(name, value)| Metric { name, about: "Help", value });
+        let shown: Vec<_> = rows(&metrics).iter().map(|(label, value)| format!("{label}: {value}")).collect();
         assert_eq!(
             shown,
             ["Capacity: exhausted", "Total written: 2.0 KiB", "Corrupt records: 0", "Size limit: none", "Help: 5 B"]
         );
-        assert_eq!(alerts(&measures).count(), 0);
+        assert_eq!(alerts(&metrics).count(), 0);
 
-        let throttled = [Measure { name: "throttled_subscriptions", about: "Help", value: MeasureValue::Gauge(1.0) }];
+        let throttled = [Metric { name: "throttled_subscriptions", about: "Help", value: MetricValue::Gauge(1.0) }];
         assert_eq!(alerts(&throttled).collect::<Vec<_>>(), [("warning", ALERTS[0].2.to_owned())]);
     }
 }

@@ -4,8 +4,8 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, TEXT, answer, see_other},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Response, TEXT, see_other},
     gate, names,
     once::Completed,
     problem::Problem,
@@ -45,43 +45,43 @@ impl Done {
 
 /// Carries a change out, notes it, and shows the page it was made on.
 pub async fn change<T: Into<Done>>(
-    visit: &Visit,
+    context: &Context,
     record: Record,
     back: String,
     work: impl Future<Output = Result<T, Failure>> + Send,
-) -> Result<Answer, Failure> {
-    let pending = visit.admin.audit_log().begin(visit.connector.resources.with_backlog(record).await);
+) -> Result<Response, Failure> {
+    let pending = context.admin.audit_log().begin(context.connector.resources.with_backlog(record).await);
     let outcome = acting(&pending.record, work).await;
     let done = audited(pending, outcome.map(Into::into))?;
-    Ok(respond(visit, done.text, &back))
+    Ok(respond(context, done.text, &back))
 }
 
 /// The same for a form that marks the field of a problem.
 pub async fn try_change<T: Into<Done>>(
-    visit: &Visit,
+    context: &Context,
     record: Record,
     back: String,
     work: impl Future<Output = Result<T, Problem>> + Send,
-) -> Result<Answer, Problem> {
+) -> Result<Response, Problem> {
     let mut rejected = None;
     let outcome =
-        change(visit, record, back, async { work.await.map_err(|problem| rejected.insert(problem).failure.clone()) }).await;
+        change(context, record, back, async { work.await.map_err(|problem| rejected.insert(problem).failure.clone()) }).await;
     outcome.map_err(|failure| rejected.unwrap_or_else(|| failure.into()))
 }
 
 /// The same for a purge or a deletion of the resource `name`. The notice offers to undo it.
 pub async fn undoable_change(
-    visit: &Visit,
+    context: &Context,
     record: Record,
     name: &str,
     back: String,
     work: impl Future<Output = Result<String, Problem>> + Send,
-) -> Result<Answer, Problem> {
-    let started_ms = visit.connector.engine().now_ms();
-    let mut response = try_change(visit, record, back, work).await?;
+) -> Result<Response, Problem> {
+    let started_ms = context.connector.engine().now_ms();
+    let mut response = try_change(context, record, back, work).await?;
 
     if let Some(gate::Notice(text)) = response.extensions_mut().get_mut()
-        && let Some(link) = undo::find_link(visit, name, started_ms).await
+        && let Some(link) = undo::find_link(context, name, started_ms).await
     {
         *text = format!("{text}\n{link}");
     }
@@ -98,14 +98,14 @@ pub fn audited(mut pending: Pending, outcome: Result<Done, Failure>) -> Result<D
 }
 
 /// Returns `text` to a script, or shows it to a browser on the page `back`.
-pub fn respond(visit: &Visit, text: String, back: &str) -> Answer {
+pub fn respond(context: &Context, text: String, back: &str) -> Response {
     let completed = Completed { text: text.clone(), page: back.to_owned() };
-    let mut response = if visit.is_browser() {
+    let mut response = if context.is_browser() {
         let mut response = see_other(back);
         response.extensions_mut().insert(gate::Notice(text));
         response
     } else {
-        answer(StatusCode::OK, TEXT, text + "\n")
+        super::exchange::respond(StatusCode::OK, TEXT, text + "\n")
     };
 
     response.extensions_mut().insert(completed);
@@ -113,13 +113,13 @@ pub fn respond(visit: &Visit, text: String, back: &str) -> Answer {
 }
 
 /// What can't be undone is asked for twice.
-pub fn check_sure(visit: &Visit) -> Result<(), Failure> {
-    if visit.ask.field("sure") == "yes" { Ok(()) } else { Err(Failure::bad("Select the checkbox to confirm.")) }
+pub fn check_sure(context: &Context) -> Result<(), Failure> {
+    if context.request.field("sure") == "yes" { Ok(()) } else { Err(Failure::bad("Select the checkbox to confirm.")) }
 }
 
 /// The same, and marks the checkbox.
-pub fn confirmed(visit: &Visit) -> Result<(), Problem> {
-    check_sure(visit).map_err(|failure| Problem { field: "sure".into(), ..failure.into() })
+pub fn confirmed(context: &Context) -> Result<(), Problem> {
+    check_sure(context).map_err(|failure| Problem { field: "sure".into(), ..failure.into() })
 }
 
 /// A full name, or an id in the project.
@@ -127,20 +127,20 @@ pub fn full(text: &str, project: &str, collection: &str) -> String {
     if text.contains('/') { text.to_owned() } else { format!("projects/{project}/{collection}/{text}") }
 }
 
-pub async fn pause(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    set_paused(&visit, &SubscriptionName::new(&project, &id)?, true).await
+pub async fn pause(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    set_paused(&context, &SubscriptionName::new(&project, &id)?, true).await
 }
 
-pub async fn resume(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    set_paused(&visit, &SubscriptionName::new(&project, &id)?, false).await
+pub async fn resume(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    set_paused(&context, &SubscriptionName::new(&project, &id)?, false).await
 }
 
-async fn set_paused(visit: &Visit, name: &SubscriptionName, is_paused: bool) -> Result<Answer, Failure> {
+async fn set_paused(context: &Context, name: &SubscriptionName, is_paused: bool) -> Result<Response, Failure> {
     let action = if is_paused { "pause" } else { "resume" };
-    let record = visit.record((method::UPDATE_SUBSCRIPTION, action), name.as_str()).with_fields(&["labels".into()]);
-    change(visit, record, names::path_of("subscriptions", name.as_str()), async {
-        visit.connector.resources.set_paused(name, is_paused).await?;
-        visit.connector.monitor.inventory.invalidate(Kind::Subscription, name.as_str()).await;
+    let record = context.record((method::UPDATE_SUBSCRIPTION, action), name.as_str()).with_fields(&["labels".into()]);
+    change(context, record, names::path_of("subscriptions", name.as_str()), async {
+        context.connector.resources.set_paused(name, is_paused).await?;
+        context.connector.monitor.inventory.invalidate(Kind::Subscription, name.as_str()).await;
         Ok(format!("The subscription was {action}d."))
     })
     .await

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use axum::extract::{FromRequest, Path, Request};
+use axum::extract::{FromRequest, Path, Request as HttpRequest};
 use http::{Method, StatusCode};
 
 use super::{
-    exchange::{Ask, Failure, Frame},
+    exchange::{Failure, Frame, Request},
     gate,
     names::Search,
 };
@@ -48,11 +48,11 @@ impl Admin {
 }
 
 /// A request that was let in, and what it is about.
-pub(super) struct Visit {
+pub(super) struct Context {
     pub admin: Arc<Admin>,
     pub console: Arc<Console>,
     pub connector: Arc<Connector>,
-    pub ask: Ask,
+    pub request: Request,
     pub operator: Option<Operator>,
     pub access: Access,
 }
@@ -60,7 +60,7 @@ pub(super) struct Visit {
 /// The project and the ID in a resource's URL.
 pub(super) type ResourcePath = Path<(String, String)>;
 
-impl Visit {
+impl Context {
     pub fn frame(&self, section: &'static str, title: impl Into<String>) -> Frame {
         self.admin.frame(section, title, self.operator.clone())
     }
@@ -76,7 +76,7 @@ impl Visit {
 
     /// The audit record of this request.
     pub fn record(&self, action: Action, resource: &str) -> Record {
-        audit::record(self.operator.as_ref(), self.ask.peer, action, resource)
+        audit::record(self.operator.as_ref(), self.request.peer, action, resource)
     }
 
     /// False for a script that sends the password with each request.
@@ -136,7 +136,7 @@ impl Visit {
 
     /// The search of a list, with the projects that its form offers.
     pub async fn search(&self) -> Result<Search, Failure> {
-        let mut search = Search::new(&self.ask.query);
+        let mut search = Search::new(&self.request.query);
         search.projects = self.projects(&search.project).await?;
         Ok(search)
     }
@@ -155,22 +155,26 @@ impl Visit {
 }
 
 /// Rejects a POST unless it comes from an operator and passes the CSRF check, so no handler can forget either.
-impl FromRequest<Arc<Admin>> for Visit {
+impl FromRequest<Arc<Admin>> for Context {
     type Rejection = Failure;
 
-    async fn from_request(mut request: Request, admin: &Arc<Admin>) -> Result<Self, Failure> {
-        let operator = request.extensions_mut().remove::<Operator>();
-        let ask = Ask::from_request(request, admin).await?;
+    async fn from_request(mut http_request: HttpRequest, admin: &Arc<Admin>) -> Result<Self, Failure> {
+        let operator = http_request.extensions_mut().remove::<Operator>();
+        let request = Request::from_request(http_request, admin).await?;
         let connector = admin.connector().cloned().ok_or_else(Failure::not_ready)?;
-        if ask.method == Method::POST {
+        if request.method == Method::POST {
             let text = "The console is read-only. Set CONNECTORS_GCP_ADMIN_PASSWORD_FILE to allow changes.";
-            gate::check_form(&admin.console, &ask, operator.as_ref().ok_or_else(|| Failure::new(StatusCode::FORBIDDEN, text))?)?;
+            gate::check_form(
+                &admin.console,
+                &request,
+                operator.as_ref().ok_or_else(|| Failure::new(StatusCode::FORBIDDEN, text))?,
+            )?;
         }
         Ok(Self {
             admin: admin.clone(),
             console: admin.console.clone(),
             connector,
-            ask,
+            request,
             access: Operator::access_of(operator.as_ref()),
             operator,
         })

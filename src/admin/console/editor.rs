@@ -21,8 +21,8 @@ use self::form::{Field, Form, Role};
 use super::{
     actions::{self, Target, identify},
     changes::{try_change, undoable_change},
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Response, render},
     names,
     problem::Problem,
     typed::ID_RULE,
@@ -51,18 +51,18 @@ pub(super) trait Editable: Sized + Send + Sync + 'static {
     /// The fields with the values of `current`, or with the defaults for a new resource.
     fn fields(current: Option<&Self>) -> Vec<Field>;
     /// The audit record of a creation.
-    fn creation(visit: &Visit, name: &str, _form: &Form) -> Record {
-        visit.record(Self::CREATE, name)
+    fn creation(context: &Context, name: &str, _form: &Form) -> Record {
+        context.record(Self::CREATE, name)
     }
     /// Adjusts the merged form of an existing resource.
-    fn prepare(&self, _visit: &Visit, _form: &mut Form) -> impl Future<Output = ()> + Send {
+    fn prepare(&self, _visit: &Context, _form: &mut Form) -> impl Future<Output = ()> + Send {
         async {}
     }
     fn read(connector: &Connector, name: &str) -> impl Future<Output = Result<Self, Failure>> + Send;
     /// Updates `current`, or creates the resource, if the caller meets the [`Requirements`] of that change. Fails as
     /// [contended](ConnectorError::Contended) if `current` is out of date.
     fn save(
-        visit: &Visit,
+        context: &Context,
         name: &str,
         form: &Form,
         current: Option<&Current<Self>>,
@@ -113,40 +113,40 @@ impl Page {
     }
 }
 
-async fn create<R: Editable>(visit: Visit) -> Result<Answer, Failure> {
-    visit.require_operator()?;
-    let is_posted = visit.ask.method == Method::POST;
-    let project = if is_posted { None } else { first_project::<R>(&visit).await? };
+async fn create<R: Editable>(context: Context) -> Result<Response, Failure> {
+    context.require_operator()?;
+    let is_posted = context.request.method == Method::POST;
+    let project = if is_posted { None } else { first_project::<R>(&context).await? };
     let mut fields = vec![
         Field::text("project", "Project", project).required().section("Name"),
         Field::text("id", "ID", None).required().hint("3 to 255 characters, starting with a letter."),
     ];
     fields.extend(R::fields(None));
-    let form = Form::new(fields, if is_posted { &visit.ask.form } else { &visit.ask.query });
+    let form = Form::new(fields, if is_posted { &context.request.form } else { &context.request.query });
     if !is_posted {
-        return show::<R>(&visit, form, None, None);
+        return show::<R>(&context, form, None, None);
     }
 
-    match save_new::<R>(&visit, &form).await {
+    match save_new::<R>(&context, &form).await {
         Ok(answer) => Ok(answer),
-        Err(problem) => show::<R>(&visit, form, None, Some(problem)),
+        Err(problem) => show::<R>(&context, form, None, Some(problem)),
     }
 }
 
 /// The project to offer: one in which the user may create the resource, preferably with topics. The audit log's topic does not
 /// count, and a grant on its project alone does not either.
-async fn first_project<R: Editable>(visit: &Visit) -> Result<Option<String>, Failure> {
-    let (projects, log) = (visit.projects("").await?, visit.admin.audit_log());
-    let topics = visit.topics();
+async fn first_project<R: Editable>(context: &Context) -> Result<Option<String>, Failure> {
+    let (projects, log) = (context.projects("").await?, context.admin.audit_log());
+    let topics = context.topics();
 
     let in_use = topics.iter().filter(|topic| Some(&topic.name) != log.topic()).map(|topic| topic.name.project());
     let others =
         projects.iter().map(String::as_str).filter(|project| log.topic().is_none_or(|audit| audit.project() != *project));
-    let first = in_use.chain(others).find(|project| allows(visit.access.held_under(project, None), R::COLLECTION, "create"));
+    let first = in_use.chain(others).find(|project| allows(context.access.held_under(project, None), R::COLLECTION, "create"));
     Ok(first.map(str::to_owned))
 }
 
-async fn save_new<R: Editable>(visit: &Visit, form: &Form) -> Result<Answer, Problem> {
+async fn save_new<R: Editable>(context: &Context, form: &Form) -> Result<Response, Problem> {
     let (project, id) = (form.text("project"), form.text("id"));
     if !is_project_id(project) {
         return Err(form.invalid("project", "must have 1 to 255 letters, digits or -_.:~+%"));
@@ -156,12 +156,12 @@ async fn save_new<R: Editable>(visit: &Visit, form: &Form) -> Result<Answer, Pro
 
     // An outsider must not add the record of a failed change to the project's activity.
     let name = full_name::<R>(project, id);
-    let permitted = visit.requester()?.check(&Requirements::create(R::KIND, &name)).await;
+    let permitted = context.requester()?.check(&Requirements::create(R::KIND, &name)).await;
     permitted.map_err(|error| Problem::from(error).marking("project", "Project"))?;
 
-    try_change(visit, R::creation(visit, &name, form), names::path_of(R::COLLECTION, &name), async {
-        R::save(visit, &name, form, None).await?;
-        visit.connector.monitor.inventory.invalidate(R::KIND, &name).await;
+    try_change(context, R::creation(context, &name, form), names::path_of(R::COLLECTION, &name), async {
+        R::save(context, &name, form, None).await?;
+        context.connector.monitor.inventory.invalidate(R::KIND, &name).await;
         Ok(format!("The {} {name} was created.", R::NOUN))
     })
     .await
@@ -174,18 +174,18 @@ struct Editing<R> {
 }
 
 impl<R: Editable> Editing<R> {
-    async fn open(visit: &Visit, name: &str) -> Result<Self, Failure> {
+    async fn open(context: &Context, name: &str) -> Result<Self, Failure> {
         // The version is read first, so it is never newer than the values.
-        let (version, generation) = identify(visit, name).await?;
-        let resource = R::read(&visit.connector, name).await?;
+        let (version, generation) = identify(context, name).await?;
+        let resource = R::read(&context.connector, name).await?;
 
-        let mut form = Form::new(R::fields(Some(&resource)), &visit.ask.form);
-        resource.prepare(visit, &mut form).await;
+        let mut form = Form::new(R::fields(Some(&resource)), &context.request.form);
+        resource.prepare(context, &mut form).await;
         Ok(Self { current: Current { resource, version, generation }, form })
     }
 
-    fn check_conflicts(&self, visit: &Visit) -> Result<(), Problem> {
-        let shown = visit.ask.field("generation");
+    fn check_conflicts(&self, context: &Context) -> Result<(), Problem> {
+        let shown = context.request.field("generation");
         let mut labels: Vec<_> =
             self.form.fields.iter().filter(|field| field.conflict.is_some()).map(|field| field.label).collect();
         labels.dedup();
@@ -203,27 +203,27 @@ impl<R: Editable> Editing<R> {
         )))
     }
 
-    async fn submit(&mut self, visit: &Visit, name: &str) -> Result<Answer, Problem> {
-        self.check_conflicts(visit)?;
-        let record = visit.record(R::UPDATE, name).with_fields(&self.form.update_mask());
-        try_change(visit, record, names::path_of(R::COLLECTION, name), self.save(visit, name)).await
+    async fn submit(&mut self, context: &Context, name: &str) -> Result<Response, Problem> {
+        self.check_conflicts(context)?;
+        let record = context.record(R::UPDATE, name).with_fields(&self.form.update_mask());
+        try_change(context, record, names::path_of(R::COLLECTION, name), self.save(context, name)).await
     }
 
-    async fn save(&mut self, visit: &Visit, name: &str) -> Result<String, Problem> {
+    async fn save(&mut self, context: &Context, name: &str) -> Result<String, Problem> {
         for _ in 0..MAX_MERGES {
             if self.form.update_mask().is_empty() {
                 return Ok("Nothing was changed.".to_owned());
             }
 
-            let saved = R::save(visit, name, &self.form, Some(&self.current)).await;
+            let saved = R::save(context, name, &self.form, Some(&self.current)).await;
             match saved {
                 Ok(()) => {
-                    visit.connector.monitor.inventory.invalidate(R::KIND, name).await;
+                    context.connector.monitor.inventory.invalidate(R::KIND, name).await;
                     return Ok(format!("The {} {name} was updated.", R::NOUN));
                 }
                 Err(problem) if problem.cause.as_deref() == Some(&ConnectorError::Contended) => {
-                    *self = Self::open(visit, name).await?;
-                    self.check_conflicts(visit)?;
+                    *self = Self::open(context, name).await?;
+                    self.check_conflicts(context)?;
                 }
                 Err(problem) => return Err(problem),
             }
@@ -232,37 +232,37 @@ impl<R: Editable> Editing<R> {
     }
 }
 
-async fn edit<R: Editable>(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    visit.require_operator()?;
-    let (name, is_posted) = (full_name::<R>(&project, &id), visit.ask.method == Method::POST);
-    let mut editing = match Editing::<R>::open(&visit, &name).await {
+async fn edit<R: Editable>(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    context.require_operator()?;
+    let (name, is_posted) = (full_name::<R>(&project, &id), context.request.method == Method::POST);
+    let mut editing = match Editing::<R>::open(&context, &name).await {
         Ok(editing) => editing,
         Err(failure) if is_posted => {
-            let form = Form::unmerged(R::fields(None), &visit.ask.form);
-            return show::<R>(&visit, form, Some((&name, visit.ask.field("generation"))), Some(failure.into()));
+            let form = Form::unmerged(R::fields(None), &context.request.form);
+            return show::<R>(&context, form, Some((&name, context.request.field("generation"))), Some(failure.into()));
         }
         Err(failure) => return Err(failure),
     };
 
     let mut problem = None;
     if is_posted {
-        match editing.submit(&visit, &name).await {
+        match editing.submit(&context, &name).await {
             Ok(answer) => return Ok(answer),
             Err(rejected) => problem = Some(rejected),
         }
     }
-    show::<R>(&visit, editing.form, Some((&name, &editing.current.generation)), problem)
+    show::<R>(&context, editing.form, Some((&name, &editing.current.generation)), problem)
 }
 
 /// Shows a form. `existing` has the name and the generation of the resource that it edits. A script gets only the problem.
 fn show<R: Editable>(
-    visit: &Visit,
+    context: &Context,
     form: Form,
     existing: Option<(&str, &str)>,
     problem: Option<Problem>,
-) -> Result<Answer, Failure> {
+) -> Result<Response, Failure> {
     let problem = match problem.map(|problem| form.explain(problem)) {
-        Some(problem) if !visit.is_browser() => return Err(problem.failure),
+        Some(problem) if !context.is_browser() => return Err(problem.failure),
         problem => problem,
     };
 
@@ -271,7 +271,7 @@ fn show<R: Editable>(
         None => (format!("Create {}", R::NOUN), format!("/{}", R::COLLECTION)),
     };
     let generation = existing.map_or("", |(_, generation)| generation).to_owned();
-    let page = Page { frame: visit.frame(R::COLLECTION, title), form, is_new: existing.is_none(), generation, back, problem };
+    let page = Page { frame: context.frame(R::COLLECTION, title), form, is_new: existing.is_none(), generation, back, problem };
 
     let answer = render(StatusCode::OK, &page);
     Ok(match &page.problem {
@@ -280,21 +280,21 @@ fn show<R: Editable>(
     })
 }
 
-pub(super) async fn delete<R: Editable>(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+pub(super) async fn delete<R: Editable>(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let target = Target { collection: R::COLLECTION, project: &project, id: &id, form: "delete" };
     let name = target.name();
 
     let delete = async {
-        if visit.ask.field("confirm").trim() != id {
+        if context.request.field("confirm").trim() != id {
             let failure = Failure::bad(format!("Nothing was deleted. Enter {id} to confirm."));
             return Err(Problem { field: "confirm".into(), ..failure.into() });
         }
-        R::delete(&visit.connector, &name).await?;
-        visit.connector.monitor.inventory.invalidate(R::KIND, &name).await;
+        R::delete(&context.connector, &name).await?;
+        context.connector.monitor.inventory.invalidate(R::KIND, &name).await;
         Ok(format!("The {} {name} was deleted.", R::NOUN))
     };
-    let change = undoable_change(&visit, visit.record(R::DELETE, &name), &name, format!("/{}", R::COLLECTION), delete);
-    actions::submit(&visit, &target, change).await
+    let change = undoable_change(&context, context.record(R::DELETE, &name), &name, format!("/{}", R::COLLECTION), delete);
+    actions::submit(&context, &target, change).await
 }
 
 fn full_name<R: Editable>(project: &str, id: &str) -> String {

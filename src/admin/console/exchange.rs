@@ -3,11 +3,11 @@
 use std::{collections::HashMap, net::IpAddr, time::Duration};
 
 use askama::Template;
-use axum::extract::{FromRequest, Request};
+use axum::extract::{FromRequest, Request as HttpRequest};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-pub use crate::admin::http::response::{Answer, Failure, TEXT, answer};
+pub use crate::admin::http::response::{Failure, Response, TEXT, respond};
 use crate::{
     admin::{
         access::{Access, allows},
@@ -34,7 +34,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 
 /// A request, taken apart. Middleware that has read the body passes this on as an extension.
 #[derive(Clone)]
-pub struct Ask {
+pub struct Request {
     pub method: Method,
     pub query: HashMap<String, String>,
     /// The fields of a form; empty for a request without one.
@@ -45,22 +45,22 @@ pub struct Ask {
     pub secure: bool,
 }
 
-impl<S: Send + Sync> FromRequest<S> for Ask {
+impl<S: Send + Sync> FromRequest<S> for Request {
     type Rejection = Failure;
 
-    async fn from_request(mut request: Request, state: &S) -> Result<Self, Failure> {
-        if let Some(ask) = request.extensions_mut().remove::<Self>() {
-            return Ok(ask);
+    async fn from_request(mut http_request: HttpRequest, state: &S) -> Result<Self, Failure> {
+        if let Some(request) = http_request.extensions_mut().remove::<Self>() {
+            return Ok(request);
         }
 
         let pairs = |bytes: &[u8]| form_urlencoded::parse(bytes).into_owned().collect();
-        let peer = request.extensions().get::<Peer>().cloned();
+        let peer = http_request.extensions().get::<Peer>().cloned();
         let peer = peer.ok_or_else(|| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "The client address is unknown."))?;
-        let (method, headers) = (request.method().clone(), request.headers().clone());
-        let query = pairs(request.uri().query().unwrap_or_default().as_bytes());
+        let (method, headers) = (http_request.method().clone(), http_request.headers().clone());
+        let query = pairs(http_request.uri().query().unwrap_or_default().as_bytes());
         let secure = peer.tls || headers.get("x-forwarded-proto").is_some_and(|scheme| scheme == "https");
         // Not `axum::Form`: scripts may post without a Content-Type.
-        let body = tokio::time::timeout(FORM_TIMEOUT, Bytes::from_request(request, state))
+        let body = tokio::time::timeout(FORM_TIMEOUT, Bytes::from_request(http_request, state))
             .await
             .map_err(|_| Failure::new(StatusCode::REQUEST_TIMEOUT, "Timed out reading the form."))?
             .map_err(|error| Failure::new(error.status(), format!("Cannot read the form (limit: {MAX_FORM_BYTES} bytes).")))?;
@@ -68,7 +68,7 @@ impl<S: Send + Sync> FromRequest<S> for Ask {
     }
 }
 
-impl Ask {
+impl Request {
     /// A field of the form; empty when it is not there.
     pub fn field(&self, name: &str) -> &str {
         self.form.get(name).map_or("", String::as_str)
@@ -175,22 +175,22 @@ impl Failure {
     }
 
     /// As a page.
-    pub fn page(&self, mut frame: Frame) -> Answer {
+    pub fn page(&self, mut frame: Frame) -> Response {
         frame.title = self.status.canonical_reason().unwrap_or("Problem").to_owned();
         render(self.status, &Problem { frame, what: &self.text, is_denial: self.status == StatusCode::FORBIDDEN })
     }
 }
 
 /// A page.
-pub fn render(status: StatusCode, page: &impl Template) -> Answer {
+pub fn render(status: StatusCode, page: &impl Template) -> Response {
     let html = match page.render() {
         Ok(html) => html,
         Err(error) => {
             tracing::error!(%error, "cannot render a console page");
-            return answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "Cannot render this page.\n");
+            return respond(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "Cannot render this page.\n");
         }
     };
-    let mut answer = answer(status, HTML, html);
+    let mut answer = respond(status, HTML, html);
     let headers = answer.headers_mut();
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_SECURITY_POLICY));
     headers.insert(header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
@@ -199,8 +199,8 @@ pub fn render(status: StatusCode, page: &impl Template) -> Answer {
 }
 
 /// Sends the browser to another page of the console.
-pub fn see_other(path: &str) -> Answer {
-    let mut answer = answer(StatusCode::SEE_OTHER, TEXT, format!("See {path}\n"));
+pub fn see_other(path: &str) -> Response {
+    let mut answer = respond(StatusCode::SEE_OTHER, TEXT, format!("See {path}\n"));
     let location = HeaderValue::from_str(path).unwrap_or_else(|_| HeaderValue::from_static("/"));
     answer.headers_mut().insert(header::LOCATION, location);
     answer

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use askama::Template;
 
-use super::{context::Visit, format, names, subscription_table::Row};
+use super::{context::Context, format, names, subscription_table::Row};
 use crate::{
     admin::{access::Visible, diagnosis::survey::Survey},
     connector::{
@@ -46,18 +46,18 @@ pub struct Diagram {
 
 impl Diagram {
     /// Draws a topic with its subscriptions, or with those in `state`.
-    pub fn of_topic(visit: &Visit, survey: &Survey, topic: &TopicName, state: Option<State>) -> Self {
-        let resources = visit.connector.monitor.inventory.resources();
-        let builder = Builder::new(visit, survey, &resources);
+    pub fn of_topic(context: &Context, survey: &Survey, topic: &TopicName, state: Option<State>) -> Self {
+        let resources = context.connector.monitor.inventory.resources();
+        let builder = Builder::new(context, survey, &resources);
         let incarnation = builder.incarnation(topic);
         let draw = |item: &Item| builder.with_dead_letter_topic(item, builder.subscription(item));
         builder.diagram(topic, incarnation, builder.subscriptions(incarnation, state, MAX_SUBSCRIPTIONS, draw))
     }
 
     /// Draws one subscription with its topic.
-    pub fn of_subscription(visit: &Visit, survey: &Survey, row: &Row) -> Self {
-        let resources = visit.connector.monitor.inventory.resources();
-        let (builder, summary) = (Builder::new(visit, survey, &resources), &row.item.summary);
+    pub fn of_subscription(context: &Context, survey: &Survey, row: &Row) -> Self {
+        let resources = context.connector.monitor.inventory.resources();
+        let (builder, summary) = (Builder::new(context, survey, &resources), &row.item.summary);
         let incarnation = builder.incarnation(&summary.topic).filter(|found| summary.topic_incarnation == *found);
         let node = builder.with_dead_letter_topic(&row.item, builder.with_status(&row.item, row.status.as_deref()));
         builder.diagram(&summary.topic, incarnation, node.to_string())
@@ -70,7 +70,7 @@ impl Diagram {
 }
 
 struct Builder<'a> {
-    visit: &'a Visit,
+    context: &'a Context,
     survey: &'a Survey,
     resources: &'a Resources,
     visible_topics: Visible,
@@ -78,10 +78,10 @@ struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
-    fn new(visit: &'a Visit, survey: &'a Survey, resources: &'a Resources) -> Self {
-        let visible_topics = visit.access.visible("topics");
-        let visible_subscriptions = visit.access.visible("subscriptions");
-        Self { visit, survey, resources, visible_topics, visible_subscriptions }
+    fn new(context: &'a Context, survey: &'a Survey, resources: &'a Resources) -> Self {
+        let visible_topics = context.access.visible("topics");
+        let visible_subscriptions = context.access.visible("subscriptions");
+        Self { context, survey, resources, visible_topics, visible_subscriptions }
     }
 
     fn shows(&self, item: &Item) -> bool {
@@ -108,7 +108,7 @@ impl<'a> Builder<'a> {
             return Node { class: "topic", ..node };
         }
 
-        let detail = format!("{} published", format::rate(self.visit.rate(incarnation, Flow::Published)));
+        let detail = format!("{} published", format::rate(self.context.rate(incarnation, Flow::Published)));
         Node { class: "topic", path: names::path_of("topics", name.as_str()), detail, ..node }
     }
 
@@ -129,7 +129,7 @@ impl<'a> Builder<'a> {
 
     fn with_status(&self, item: &Item, status: Option<&Status>) -> Node {
         let summary = &item.summary;
-        let rate = format::rate(self.visit.rate(summary.queue.incarnation, Flow::Acknowledged));
+        let rate = format::rate(self.context.rate(summary.queue.incarnation, Flow::Acknowledged));
         let detail = item.stats.as_ref().map(|stats| format!("{} unacked · {rate} acked", stats.undelivered_messages));
         Node {
             class: "subscription",

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use axum::{
     Extension,
-    extract::{Request, State},
+    extract::{Request as HttpRequest, State},
     middleware::Next,
     response::IntoResponse,
 };
 use http::{HeaderValue, Method, StatusCode, header};
 
 use super::{
-    exchange::{Answer, Ask, Failure, TEXT, answer, see_other},
+    exchange::{Failure, Request, Response, TEXT, respond, see_other},
     names::segment,
 };
 use crate::admin::{
@@ -24,12 +24,12 @@ use crate::admin::{
 pub const CSRF_FIELD: &str = "csrf";
 
 /// Middleware that rejects unknown methods and host names.
-pub async fn check_request(State(console): State<Arc<Console>>, request: Request, next: Next) -> Answer {
-    if ![Method::GET, Method::HEAD, Method::POST].contains(request.method()) {
-        return answer(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Only GET, HEAD and POST.\n");
+pub async fn check_request(State(console): State<Arc<Console>>, http_request: HttpRequest, next: Next) -> Response {
+    if ![Method::GET, Method::HEAD, Method::POST].contains(http_request.method()) {
+        return respond(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Only GET, HEAD and POST.\n");
     }
-    match check_host(&console, request.headers()) {
-        Ok(()) => next.run(request).await,
+    match check_host(&console, http_request.headers()) {
+        Ok(()) => next.run(http_request).await,
         Err(failure) => failure.into_response(),
     }
 }
@@ -51,19 +51,19 @@ async fn set_stored_notice(admin: &Admin, token: &str, notice: Option<String>) {
 pub async fn authenticate(
     State(admin): State<Arc<Admin>>,
     Extension(peer): Extension<Peer>,
-    mut request: Request,
+    mut http_request: HttpRequest,
     next: Next,
-) -> Answer {
+) -> Response {
     let console = &admin.console;
-    let mut operator = match identify(&admin, request.headers(), &peer).await {
-        Ok(None) if console.requires_credentials(&peer) => return ask_to_sign_in(&request),
+    let mut operator = match identify(&admin, http_request.headers(), &peer).await {
+        Ok(None) if console.requires_credentials(&peer) => return ask_to_sign_in(&http_request),
         Ok(operator) => operator,
         Err(failure) => return failure.into_response(),
     };
 
-    let token = session(request.headers()).unwrap_or_default().to_owned();
+    let token = session(http_request.headers()).unwrap_or_default().to_owned();
     if let Some(operator) = &mut operator {
-        if request.headers().contains_key("hx-request") {
+        if http_request.headers().contains_key("hx-request") {
             // An automatic refresh does not display the notice.
             operator.notice = None;
         } else if operator.notice.is_some() {
@@ -71,11 +71,11 @@ pub async fn authenticate(
         } else {
             operator.notice = console.operators.as_ref().and_then(|operators| operators.take_notice(&token));
         }
-        request.extensions_mut().insert(operator.clone());
+        http_request.extensions_mut().insert(operator.clone());
     }
 
     let is_script = operator.as_ref().is_some_and(|operator| operator.csrf.is_none());
-    let mut response = next.run(request).await;
+    let mut response = next.run(http_request).await;
     if let Some(Notice(text)) = response.extensions_mut().remove() {
         if operator.as_ref().is_some_and(|operator| operator.session.is_some()) {
             set_stored_notice(&admin, &token, Some(text)).await;
@@ -91,18 +91,18 @@ pub async fn authenticate(
 }
 
 /// Somebody unknown: a browser goes to sign in, anything else is told how.
-fn ask_to_sign_in(request: &Request) -> Answer {
-    let accept = request.headers().get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+fn ask_to_sign_in(http_request: &HttpRequest) -> Response {
+    let accept = http_request.headers().get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if accept.contains("text/html") {
-        let uri = request.uri();
-        return see_other(&match (request.method() == Method::POST, uri.path()) {
+        let uri = http_request.uri();
+        return see_other(&match (http_request.method() == Method::POST, uri.path()) {
             (true, "/logout") => "/login".into(),
             (true, path) => format!("/login?unsent=1&next={}", segment(&page_of_form(path))),
             (false, _) => format!("/login?next={}", segment(uri.path_and_query().map_or("/", |uri| uri.as_str()))),
         });
     }
 
-    let mut refused = answer(StatusCode::UNAUTHORIZED, TEXT, format!("{SIGN_IN}\n"));
+    let mut refused = respond(StatusCode::UNAUTHORIZED, TEXT, format!("{SIGN_IN}\n"));
     refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     refused
 }
@@ -121,8 +121,8 @@ pub fn page_of_form(action: &str) -> String {
 ///
 /// # Errors
 /// 403 with what is missing.
-pub fn check_form(console: &Console, ask: &Ask, operator: &Operator) -> Result<(), Failure> {
-    check_csrf(console, &ask.headers, ask.field(CSRF_FIELD), operator)
+pub fn check_form(console: &Console, request: &Request, operator: &Operator) -> Result<(), Failure> {
+    check_csrf(console, &request.headers, request.field(CSRF_FIELD), operator)
 }
 
 /// Where to go after signing in: a page of the console, whatever the address says.

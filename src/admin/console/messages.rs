@@ -11,15 +11,15 @@ use http::StatusCode;
 use tonic::Code;
 
 use super::{
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Response, render},
     format, json,
     names::{Resource, segment},
     redrive_form,
 };
 use crate::{
     audit::method,
-    broker::Standing,
+    broker::DeliveryState,
     connector::{
         operations::decode::Decoded,
         peek::{Found, MAX_FOUND, PeekedMessage},
@@ -147,23 +147,23 @@ impl Messages {
 }
 
 /// The page. Only operators may see the contents of messages.
-pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    visit.require_operator()?;
+pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    context.require_operator()?;
     let name = SubscriptionName::new(&project, &id)?;
-    let scope = if MessageQuery::new(&visit.ask.query).is_empty() { "all" } else { "filtered" };
+    let scope = if MessageQuery::new(&context.request.query).is_empty() { "all" } else { "filtered" };
     let form = redrive_form::Form { scope: scope.into(), ..redrive_form::Form::default() };
-    show_page(&visit, &name, &visit.ask.query, form, StatusCode::OK).await
+    show_page(&context, &name, &context.request.query, form, StatusCode::OK).await
 }
 
 /// Renders the messages that `parameters` select, with the redrive form in the given state.
 pub async fn show_page(
-    visit: &Visit,
+    context: &Context,
     name: &SubscriptionName,
     parameters: &HashMap<String, String>,
     form: redrive_form::Form,
     status: StatusCode,
-) -> Result<Answer, Failure> {
-    let (connector, project, id) = (&visit.connector, name.project(), name.id());
+) -> Result<Response, Failure> {
+    let (connector, project, id) = (&context.connector, name.project(), name.id());
     let formats = [
         ("auto", "Auto", None),
         ("text", "Text", Some(Form::Text)),
@@ -183,7 +183,7 @@ pub async fn show_page(
         is_current: form == wanted,
     };
     let mut page = Messages {
-        frame: visit.frame("subscriptions", format!("Messages in {id}")),
+        frame: context.frame("subscriptions", format!("Messages in {id}")),
         resource,
         query,
         problem: None,
@@ -202,14 +202,17 @@ pub async fn show_page(
         Err(error) => return Ok(render(StatusCode::BAD_REQUEST, &Messages { problem: Some(error.to_string()), ..page })),
     };
     let found = connector.operations.search(name, &selector, from, count).await?;
-    let record = visit.record((method::VIEW_MESSAGES, "look at messages"), name.as_str());
+    let record = context.record((method::VIEW_MESSAGES, "look at messages"), name.as_str());
     let outcome = format!("viewed {}", format::count(found.messages.len() as u64, "message"));
-    visit.admin.audit_log().record(&record.with_outcome(Code::Ok, &outcome));
+    context.admin.audit_log().record(&record.with_outcome(Code::Ok, &outcome));
     let link = format!("{}/messages?as={chosen}", page.resource.path);
     let schedule = connector.operations.schedule(name).await?;
     for peeked in &found.messages {
-        let decoded =
-            if matches!(wanted, None | Some(Form::Json)) { visit.access.decode(connector, &peeked.message).await } else { None };
+        let decoded = if matches!(wanted, None | Some(Form::Json)) {
+            context.access.decode(connector, &peeked.message).await
+        } else {
+            None
+        };
         page.offers_redrive |= peeked.message.attributes().any(|(key, _)| key.starts_with("CloudPubSubDeadLetterSource"));
         let mut shown = show(peeked, decoded, wanted, most, connector.engine().now_ms(), &link);
         if let Some(due_ms) = schedule.due_ms_of(peeked) {
@@ -220,7 +223,7 @@ pub async fn show_page(
     let next = found.next.filter(|_| !is_alone).map(|next| format!("{search}&as={chosen}&from={next}"));
     if !page.query.is_empty() && !is_alone {
         let start = if from == 0 { Matches::default().and(found) } else { Matches::default() };
-        page.matches = start.count(visit, name, &selector, COUNT_TIME).await.map(|all| all.describe()).unwrap_or_default();
+        page.matches = start.count(context, name, &selector, COUNT_TIME).await.map(|all| all.describe()).unwrap_or_default();
     }
     Ok(render(status, &Messages { next, ..page }))
 }
@@ -250,14 +253,14 @@ impl Matches {
     /// Continues the search to the end of the backlog, but starts no read after `time`.
     pub async fn count(
         mut self,
-        visit: &Visit,
+        context: &Context,
         name: &SubscriptionName,
         selector: &Selector,
         time: Duration,
     ) -> Result<Self, Failure> {
         let began = Instant::now();
         while !self.is_complete && began.elapsed() < time {
-            let page = visit.connector.operations.search(name, selector, self.next, MAX_FOUND).await?;
+            let page = context.connector.operations.search(name, selector, self.next, MAX_FOUND).await?;
             self = self.and(page);
         }
         Ok(self)
@@ -299,14 +302,14 @@ fn show(peeked: &PeekedMessage, decoded: Option<Decoded>, wanted: Option<Form>, 
     }
 }
 
-fn standing(standing: Standing, now_ms: u64) -> String {
+fn standing(standing: DeliveryState, now_ms: u64) -> String {
     let until = |at_ms: u64| format::duration(at_ms.saturating_sub(now_ms) as f64 / 1000.0);
     match standing {
-        Standing::Waiting => "waiting".into(),
-        Standing::InLine => "waiting for its ordering key".into(),
-        Standing::Delayed { until_ms } => format!("in retry backoff for {}", until(until_ms)),
-        Standing::Leased { deadline_at_ms } => format!("in flight, ack deadline in {}", until(deadline_at_ms)),
-        Standing::Dead => "being forwarded to the dead-letter topic".into(),
+        DeliveryState::Waiting => "waiting".into(),
+        DeliveryState::InLine => "waiting for its ordering key".into(),
+        DeliveryState::Delayed { until_ms } => format!("in retry backoff for {}", until(until_ms)),
+        DeliveryState::Leased { deadline_at_ms } => format!("in flight, ack deadline in {}", until(deadline_at_ms)),
+        DeliveryState::Dead => "being forwarded to the dead-letter topic".into(),
     }
 }
 

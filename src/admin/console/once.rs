@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use aws_lc_rs::digest;
 use axum::{
     body::Body,
-    extract::{FromRequest, FromRequestParts, Path, Request, State},
+    extract::{FromRequest, FromRequestParts, Path, Request as HttpRequest, State},
     middleware::Next,
 };
 use http::{Method, StatusCode, request::Parts};
@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     actions::{self, Question, Target},
     changes::respond,
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Ask, Failure},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Request, Response},
     gate::{self, Notice},
     problem::{Problem, Reason},
 };
@@ -78,46 +78,46 @@ pub fn token() -> String {
 }
 
 /// Whether a form comes from a page, and not from a script.
-pub fn has_token(ask: &Ask) -> bool {
-    !ask.field(FIELD).is_empty()
+pub fn has_token(request: &Request) -> bool {
+    !request.field(FIELD).is_empty()
 }
 
 /// The fields of a form without its two tokens.
-pub fn entered(ask: &Ask) -> BTreeMap<String, String> {
-    let fields = ask.form.iter().filter(|(name, _)| ![FIELD, gate::CSRF_FIELD].contains(&name.as_str()));
+pub fn entered(request: &Request) -> BTreeMap<String, String> {
+    let fields = request.form.iter().filter(|(name, _)| ![FIELD, gate::CSRF_FIELD].contains(&name.as_str()));
     fields.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// The middleware. Signing out must work without the broker, and is harmless to repeat.
-pub async fn guard(State(admin): State<Arc<Admin>>, request: Request, next: Next) -> Result<Answer, Failure> {
-    if request.method() != Method::POST || request.uri().path() == "/logout" {
-        return Ok(next.run(request).await);
+pub async fn guard(State(admin): State<Arc<Admin>>, http_request: HttpRequest, next: Next) -> Result<Response, Failure> {
+    if http_request.method() != Method::POST || http_request.uri().path() == "/logout" {
+        return Ok(next.run(http_request).await);
     }
 
-    let (mut parts, body) = request.into_parts();
-    let ask = Ask::from_request(Request::from_parts(parts.clone(), body), &admin).await?;
-    let is_guarded = has_token(&ask);
-    parts.extensions.insert(ask);
+    let (mut parts, body) = http_request.into_parts();
+    let request = Request::from_request(HttpRequest::from_parts(parts.clone(), body), &admin).await?;
+    let is_guarded = has_token(&request);
+    parts.extensions.insert(request);
     if !is_guarded {
-        return Ok(next.run(Request::from_parts(parts, Body::empty())).await);
+        return Ok(next.run(HttpRequest::from_parts(parts, Body::empty())).await);
     }
 
     // The second click of a double click closes the first connection, which must not interrupt the change.
-    let visit = Visit::from_request(Request::from_parts(parts.clone(), Body::empty()), &admin).await?;
-    let submitted = crate::util::task::spawn(submit(visit, parts, next)).await;
+    let context = Context::from_request(HttpRequest::from_parts(parts.clone(), Body::empty()), &admin).await?;
+    let submitted = crate::util::task::spawn(submit(context, parts, next)).await;
     submitted.map_err(|_| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "The change was interrupted."))
 }
 
-async fn submit(visit: Visit, parts: Parts, next: Next) -> Answer {
-    let (broker, name) = (visit.connector.engine().clone(), record_name(parts.uri.path(), &visit.ask));
+async fn submit(context: Context, parts: Parts, next: Next) -> Response {
+    let (broker, name) = (context.connector.engine().clone(), record_name(parts.uri.path(), &context.request));
     let (version, started_ms) = match claim(broker.as_ref(), &name).await {
         Ok(Claim::First { version, started_ms }) => (version, started_ms),
-        Ok(Claim::Unrecorded) => return next.run(Request::from_parts(parts, Body::empty())).await,
-        Ok(Claim::Repeated(outcome)) => return repeat(&visit, parts, outcome).await,
-        Err(error) => return offer_again(&visit, parts, error.into()).await,
+        Ok(Claim::Unrecorded) => return next.run(HttpRequest::from_parts(parts, Body::empty())).await,
+        Ok(Claim::Repeated(outcome)) => return repeat(&context, parts, outcome).await,
+        Err(error) => return offer_again(&context, parts, error.into()).await,
     };
 
-    let response = next.run(Request::from_parts(parts, Body::empty())).await;
+    let response = next.run(HttpRequest::from_parts(parts, Body::empty())).await;
     match outcome_of(&response) {
         Some(outcome) => {
             if let Err(error) = write(broker.as_ref(), &name, version, &Submission { started_ms, outcome }).await {
@@ -132,9 +132,9 @@ async fn submit(visit: Visit, parts: Parts, next: Next) -> Answer {
 }
 
 /// A form that was changed after the browser's Back button keeps its token, but is a new submission.
-fn record_name(path: &str, ask: &Ask) -> String {
+fn record_name(path: &str, request: &Request) -> String {
     let mut content = form_urlencoded::Serializer::new(String::new());
-    content.append_pair(path, ask.field(FIELD)).extend_pairs(entered(ask));
+    content.append_pair(path, request.field(FIELD)).extend_pairs(entered(request));
     format!("{PREFIX}{}", hex::encode(digest::digest(&digest::SHA256, content.finish().as_bytes())))
 }
 
@@ -163,7 +163,7 @@ async fn write(broker: &dyn Engine, name: &str, version: u64, submission: &Submi
 }
 
 /// `None` if the request has changed nothing.
-fn outcome_of(response: &Answer) -> Option<Outcome> {
+fn outcome_of(response: &Response) -> Option<Outcome> {
     let extensions = response.extensions();
     if let Some(Completed { text, page }) = extensions.get() {
         // The notice also has the link to an undo.
@@ -176,30 +176,30 @@ fn outcome_of(response: &Answer) -> Option<Outcome> {
     response.status().is_server_error().then(|| Outcome::Failed(reason.unwrap_or("The service is unavailable.").to_owned()))
 }
 
-async fn repeat(visit: &Visit, parts: Parts, outcome: Outcome) -> Answer {
+async fn repeat(context: &Context, parts: Parts, outcome: Outcome) -> Response {
     let state = match outcome {
         Outcome::Completed(Completed { text, page }) => {
-            return respond(visit, format!("This form was already submitted. {text}"), &page);
+            return respond(context, format!("This form was already submitted. {text}"), &page);
         }
         Outcome::Running => "is still running or was interrupted.".to_owned(),
         Outcome::Failed(reason) => format!("failed: {reason}"),
     };
 
     let text = format!("This form was already submitted, and {state} Check whether it took effect before you submit it again.");
-    offer_again(visit, parts, Problem::conflict(text)).await
+    offer_again(context, parts, Problem::conflict(text)).await
 }
 
 /// Shows the form with its values and a new token.
-async fn offer_again(visit: &Visit, mut parts: Parts, problem: Problem) -> Answer {
+async fn offer_again(context: &Context, mut parts: Parts, problem: Problem) -> Response {
     let path = parts.uri.path().to_owned();
     if let Ok(Path((project, id))) = ResourcePath::from_request_parts(&mut parts, &()).await
         && let Some(target) = Target::of_path(&path, &project, &id)
     {
-        return actions::show_again(visit, &target, &problem).await;
+        return actions::show_again(context, &target, &problem).await;
     }
 
     let paragraphs = vec![problem.failure.text.clone(), "What you entered is kept in this page.".to_owned()];
-    let question = Question::new(visit, "Submit the form again?", paragraphs, "Submit again", gate::page_of_form(&path));
+    let question = Question::new(context, "Submit the form again?", paragraphs, "Submit again", gate::page_of_form(&path));
     problem.on_page(question.page())
 }
 

@@ -10,8 +10,8 @@ use http::StatusCode;
 
 use super::{
     broker,
-    context::{BROKER_TIMEOUT, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{BROKER_TIMEOUT, Context},
+    exchange::{Failure, Frame, Response, render},
     format,
     subscription_table::{self, Row},
     table::Table,
@@ -62,7 +62,7 @@ struct Overview {
     memory: String,
     broker: &'static str,
     guarantee: Option<Guarantee>,
-    measures: Vec<(&'static str, String)>,
+    metrics: Vec<(&'static str, String)>,
     findings: Vec<NodeFinding>,
     /// The severity and text of each further problem of the broker or a node.
     alerts: Vec<(&'static str, String)>,
@@ -126,11 +126,11 @@ impl Group {
 }
 
 impl Attention {
-    fn new(visit: &Visit, survey: &Survey, items: &[Item]) -> Self {
+    fn new(context: &Context, survey: &Survey, items: &[Item]) -> Self {
         let count = |state: State| items.iter().filter(|item| survey.state(item) == state).count();
         let mut urgent: Vec<_> = items.iter().filter(|item| survey.state(item).needs_attention()).collect();
         urgent.sort_by_cached_key(|item| (survey.state(item), item.backlog().oldest_ms.unwrap_or(u64::MAX)));
-        let row = |item: &Item| Row::new(visit, item.clone(), survey.status(item).cloned());
+        let row = |item: &Item| Row::new(context, item.clone(), survey.status(item).cloned());
         let mut groups = Group::all(urgent.iter().copied().map(row));
 
         // Findings that differ only in a number must not displace another cause.
@@ -199,26 +199,26 @@ struct Totals {
 }
 
 /// The page.
-pub async fn page(visit: Visit) -> Result<Answer, Failure> {
-    let (admin, connector) = (&visit.admin, &visit.connector);
+pub async fn page(context: Context) -> Result<Response, Failure> {
+    let (admin, connector) = (&context.admin, &context.connector);
     let ready = (admin.ready)().await;
     // The rest of the page is still useful while the broker is unreachable.
     let (totals, mut findings) = tokio::join!(
-        tokio::time::timeout(BROKER_TIMEOUT, totals(&visit)),
-        admin.diagnose_installation(&visit.access, FINDINGS_WAIT)
+        tokio::time::timeout(BROKER_TIMEOUT, totals(&context)),
+        admin.diagnose_installation(&context.access, FINDINGS_WAIT)
     );
     let totals = totals.ok().and_then(Result::ok);
     // The page shows the risks with the broker's durability.
     findings.retain(|finding| finding.cause != causes::DURABILITY_AT_RISK.name);
     let process = process::read();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |now| now.as_secs_f64());
-    let measures = connector.engine().measures();
+    let metrics = connector.engine().metrics();
     let mut totals = totals.filter(|_| ready);
-    let mut alerts: Vec<_> = broker::alerts(&measures).collect();
+    let mut alerts: Vec<_> = broker::alerts(&metrics).collect();
     alerts.extend(totals.iter_mut().flat_map(|totals| std::mem::take(&mut totals.node_alerts)));
     let page = Overview {
-        frame: visit.frame("overview", "Overview"),
-        shows_installation: visit.access.sees_installation(),
+        frame: context.frame("overview", "Overview"),
+        shows_installation: context.access.sees_installation(),
         ready,
         node: connector.config().node_id.clone(),
         connections: admin.open_connections(),
@@ -226,7 +226,7 @@ pub async fn page(visit: Visit) -> Result<Answer, Failure> {
         memory: process.map_or_else(String::new, |process| format::size(process.resident_bytes)),
         broker: connector.engine().capabilities().name,
         guarantee: connector.engine().guarantee(),
-        measures: broker::rows(&measures),
+        metrics: broker::rows(&metrics),
         findings,
         alerts,
         totals,
@@ -234,40 +234,40 @@ pub async fn page(visit: Visit) -> Result<Answer, Failure> {
     Ok(render(StatusCode::OK, &page))
 }
 
-async fn totals(visit: &Visit) -> Result<Totals, Failure> {
-    let survey = visit.survey().await?;
-    let items = visit.subscriptions(|_| true);
-    let attention = Attention::new(visit, &survey, &items);
+async fn totals(context: &Context) -> Result<Totals, Failure> {
+    let survey = context.survey().await?;
+    let items = context.subscriptions(|_| true);
+    let attention = Attention::new(context, &survey, &items);
     let query = HashMap::from([("sort".to_owned(), "-backlog".to_owned())]);
-    let mut largest = subscription_table::table(visit, "/subscriptions", &query, &survey, items).await;
+    let mut largest = subscription_table::table(context, "/subscriptions", &query, &survey, items).await;
     largest.rows.truncate(LARGEST);
     largest.rows.retain(|row| row.item.backlog().messages > 0);
 
     // Read again, because the table has refreshed some backlogs.
-    let items = visit.subscriptions(|_| true);
-    let topics = visit.topics();
+    let items = context.subscriptions(|_| true);
+    let topics = context.topics();
     let rate = |flow| {
-        if visit.access.sees_installation() {
-            return visit.rate(TOTAL, flow);
+        if context.access.sees_installation() {
+            return context.rate(TOTAL, flow);
         }
         let keys = topics.iter().map(|topic| topic.incarnation).chain(items.iter().map(|item| item.summary.queue.incarnation));
-        keys.fold(0.0, |sum, key| sum + visit.rate(key, flow))
+        keys.fold(0.0, |sum, key| sum + context.rate(key, flow))
     };
 
     let stats = || items.iter().filter_map(|item| item.stats.as_ref());
     let mut backlog = Backlog::default();
-    let activity = visit.admin.audit_log().subscription();
+    let activity = context.admin.audit_log().subscription();
     for item in &items {
         // Audit records are meant to stay.
         let oldest_ms = item.backlog().oldest_ms.filter(|_| activity.as_ref() != Some(&item.summary.name));
         backlog.include(Backlog { oldest_ms, ..item.backlog() });
     }
 
-    let mut quotas = visit.admin.quotas(&survey.quotas, &visit.access.visible("subscriptions"));
+    let mut quotas = context.admin.quotas(&survey.quotas, &context.access.visible("subscriptions"));
     quotas.sort_by_key(|status| (status.state, std::cmp::Reverse(status.usage * 100 / status.limit)));
     quotas.truncate(FULLEST_QUOTAS);
 
-    let storage = storage::list_if_short(&visit.admin, &visit.connector, &visit.access, &|_| true);
+    let storage = storage::list_if_short(&context.admin, &context.connector, &context.access, &|_| true);
     let storage = tokio::time::timeout(FINDINGS_WAIT, storage).await.unwrap_or_default();
 
     Ok(Totals {
@@ -283,7 +283,7 @@ async fn totals(visit: &Visit) -> Result<Totals, Failure> {
         size: format::size(stats().map(|stats| stats.backlog_bytes).sum()),
         delayed: stats().map(|stats| stats.delayed_messages).sum(),
         dead_letters: stats().map(|stats| stats.dead_letters).sum(),
-        oldest: format::age(backlog.oldest_ms, visit.connector.engine().now_ms()),
+        oldest: format::age(backlog.oldest_ms, context.connector.engine().now_ms()),
         published: format::rate(rate(Flow::Published)),
         acknowledged: format::rate(rate(Flow::Acknowledged)),
         largest,

@@ -10,8 +10,8 @@ use axum::{
 use http::StatusCode;
 
 use super::{
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Response, render},
     names::Resource,
 };
 use crate::{admin::Admin, model::access::Binding};
@@ -25,15 +25,15 @@ struct Page {
 }
 
 pub fn route(collection: &'static str) -> MethodRouter<Arc<Admin>> {
-    get(move |path: ResourcePath, visit: Visit| page(collection, path, visit))
+    get(move |path: ResourcePath, context: Context| page(collection, path, context))
 }
 
 /// Only operators may see a policy, because it names people and accounts.
-async fn page(collection: &'static str, Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    visit.require_operator()?;
-    let (policy, _) = visit.connector.resources.get_policy(&format!("projects/{project}/{collection}/{id}")).await?;
+async fn page(collection: &'static str, Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    context.require_operator()?;
+    let (policy, _) = context.connector.resources.get_policy(&format!("projects/{project}/{collection}/{id}")).await?;
     let page = Page {
-        frame: visit.frame(collection, format!("IAM policy of {id}")),
+        frame: context.frame(collection, format!("IAM policy of {id}")),
         resource: Resource::new(collection, &project, &id, "/policy"),
         bindings: policy.bindings,
     };

@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 
-use super::exchange::{Answer, Failure};
+use super::exchange::{Failure, Response};
 use crate::{
     auth::{AccessError, AdmissionError},
     connector::ConnectorError,
@@ -45,7 +45,7 @@ impl Problem {
     }
 
     /// Gives a page that shows this problem its status.
-    pub fn on_page(&self, mut page: Answer) -> Answer {
+    pub fn on_page(&self, mut page: Response) -> Response {
         if page.status().is_success() {
             *page.status_mut() = self.failure.status;
         }

@@ -5,8 +5,8 @@ use axum::extract::Path;
 use super::{
     actions::{self, Target},
     changes::try_change,
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Response},
     problem::Problem,
     typed::parse_pairs,
 };
@@ -25,28 +25,29 @@ const DATA: (&str, &str) = ("data", "Data");
 const ATTRIBUTES: (&str, &str) = ("attributes", "Attributes");
 const ORDERING_KEY: (&str, &str) = ("ordering_key", "Ordering key");
 
-pub async fn submit(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+pub async fn submit(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = TopicName::new(&project, &id)?;
     let target = Target { collection: "topics", project: &project, id: &id, form: "publish" };
-    let (record, ask) = (visit.record((method::PUBLISH, "publish"), name.as_str()), &visit.ask);
+    let (record, request) = (context.record((method::PUBLISH, "publish"), name.as_str()), &context.request);
 
     let publish = async {
         // Browsers send every line break as CRLF.
-        let data = if visit.is_browser() { ask.field(DATA.0).replace("\r\n", "\n") } else { ask.field(DATA.0).to_owned() };
-        let attributes = parse_pairs(ask.field(ATTRIBUTES.0)).map_err(|why| Problem::at(ATTRIBUTES.0, ATTRIBUTES.1, &why))?;
+        let data =
+            if context.is_browser() { request.field(DATA.0).replace("\r\n", "\n") } else { request.field(DATA.0).to_owned() };
+        let attributes = parse_pairs(request.field(ATTRIBUTES.0)).map_err(|why| Problem::at(ATTRIBUTES.0, ATTRIBUTES.1, &why))?;
         let pairs = attributes.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let message = EncodedMessage::encode(data.as_bytes(), pairs, ask.field(ORDERING_KEY.0).trim());
-        visit.access.charge(name.project(), Cost::Publish(message.wire().len())).await?;
-        visit.access.check_storage(&name, None)?;
+        let message = EncodedMessage::encode(data.as_bytes(), pairs, request.field(ORDERING_KEY.0).trim());
+        context.access.charge(name.project(), Cost::Publish(message.wire().len())).await?;
+        context.access.check_storage(&name, None)?;
 
-        let published = visit.connector.publisher.publish(PublishRequest::new(&name, &[message.wire().clone()])).await;
-        let ids = published.map_err(|error| explain(&visit, error))?;
+        let published = context.connector.publisher.publish(PublishRequest::new(&name, &[message.wire().clone()])).await;
+        let ids = published.map_err(|error| explain(&context, error))?;
         Ok(format!("Published message {}.", ids.first().copied().unwrap_or_default()))
     };
-    actions::submit(&visit, &target, try_change(&visit, record, target.path(), publish)).await
+    actions::submit(&context, &target, try_change(&context, record, target.path(), publish)).await
 }
 
-fn explain(visit: &Visit, error: ConnectorError) -> Problem {
+fn explain(context: &Context, error: ConnectorError) -> Problem {
     let ((field, label), why) = match &error {
         ConnectorError::Message(error) => explain_message(error),
         ConnectorError::SchemaViolation(violation) => (DATA, format!("failed schema validation. {}", violation.revision_info)),
@@ -57,7 +58,7 @@ fn explain(visit: &Visit, error: ConnectorError) -> Problem {
         }
         _ => {
             // An administrator also sees the cause that API clients do not.
-            let cause = error.internal().filter(|_| visit.access.sees_installation()).map(|cause| format!(" Cause: {cause}"));
+            let cause = error.internal().filter(|_| context.access.sees_installation()).map(|cause| format!(" Cause: {cause}"));
             let mut problem = Problem::from(error);
             problem.failure.text.extend(cause);
             return problem;

@@ -8,8 +8,8 @@ use http::StatusCode;
 
 use super::{
     changes::{Done, audited, full, respond},
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Ask, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Request, Response, render},
     format,
     messages::{self, Matches, MessageQuery},
     names::{self, Resource},
@@ -44,15 +44,15 @@ impl Form {
         }
     }
 
-    async fn destination(&self, visit: &Visit, project: &str) -> Result<Destination, Failure> {
+    async fn destination(&self, context: &Context, project: &str) -> Result<Destination, Failure> {
         match (self.to.as_str(), self.topic.as_str()) {
             ("" | "source_subscription", "") => Ok(Destination::SourceSubscription),
             ("source_topic", "") => Ok(Destination::SourceTopic),
             ("topic", "") => Err(Failure::bad("Enter the destination topic.")),
             ("topic", topic) => {
                 let name = TopicName::parse(&full(topic, project, "topics"))?;
-                visit.access.require(Permission::TopicsPublish, name.as_str()).await?;
-                match visit.connector.resources.topic(&name).await {
+                context.access.require(Permission::TopicsPublish, name.as_str()).await?;
+                match context.connector.resources.topic(&name).await {
                     Ok(_) => Ok(Destination::Topic(name)),
                     Err(ConnectorError::NotFound(_)) => {
                         Err(Failure::new(StatusCode::NOT_FOUND, format!("The topic {name} does not exist.")))
@@ -90,36 +90,36 @@ impl Confirmation<'_> {
     }
 }
 
-pub async fn submit(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let (name, form) = (SubscriptionName::new(&project, &id)?, Form::new(&visit.ask));
-    match run(&visit, &name, &form).await {
-        Err(failure) if visit.is_browser() => {
+pub async fn submit(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    let (name, form) = (SubscriptionName::new(&project, &id)?, Form::new(&context.request));
+    match run(&context, &name, &form).await {
+        Err(failure) if context.is_browser() => {
             let form = Form { problem: Some(failure.text.clone()), ..form };
-            messages::show_page(&visit, &name, &visit.ask.form, form, failure.status).await.map_err(|_| failure)
+            messages::show_page(&context, &name, &context.request.form, form, failure.status).await.map_err(|_| failure)
         }
         outcome => outcome,
     }
 }
 
-async fn run(visit: &Visit, name: &SubscriptionName, form: &Form) -> Result<Answer, Failure> {
-    let query = MessageQuery::new(&visit.ask.form);
+async fn run(context: &Context, name: &SubscriptionName, form: &Form) -> Result<Response, Failure> {
+    let query = MessageQuery::new(&context.request.form);
     let request = async {
-        let (to, selector) = (form.destination(visit, name.project()).await?, Selector::new(form.criteria(&query)?)?);
+        let (to, selector) = (form.destination(context, name.project()).await?, Selector::new(form.criteria(&query)?)?);
         // The confirmation sets both, so that messages that arrive after it are not moved.
-        Ok((to, selector, number(&visit.ask, "confirmed")?, number(&visit.ask, "cutoff_ms")?))
+        Ok((to, selector, number(&context.request, "confirmed")?, number(&context.request, "cutoff_ms")?))
     };
     let request = request.await;
     if let Ok((to, selector, None, _)) = &request
-        && visit.is_browser()
+        && context.is_browser()
     {
-        return confirm(visit, name, form, &query, selector, to).await;
+        return confirm(context, name, form, &query, selector, to).await;
     }
 
-    let pending = visit.admin.audit_log().begin(visit.record((method::REDRIVE, "redrive"), name.as_str()));
+    let pending = context.admin.audit_log().begin(context.record((method::REDRIVE, "redrive"), name.as_str()));
     let result = match request {
         Ok((to, selector, limit, cutoff_ms)) => {
             let limit = limit.map_or(usize::MAX, |count| count as usize);
-            visit
+            context
                 .connector
                 .operations
                 .redrive_until(
@@ -128,7 +128,7 @@ async fn run(visit: &Visit, name: &SubscriptionName, form: &Form) -> Result<Answ
                     selector,
                     limit,
                     cutoff_ms,
-                    Some(visit.access.redriver(&visit.connector, &pending.record)),
+                    Some(context.access.redriver(&context.connector, &pending.record)),
                 )
                 .await
                 // Having moved all that were confirmed is not stopping early.
@@ -143,11 +143,11 @@ async fn run(visit: &Visit, name: &SubscriptionName, form: &Form) -> Result<Answ
         Done::with_log(describe(&result), logged)
     });
     let done = audited(pending, outcome)?;
-    if is_rejected && visit.is_browser() {
+    if is_rejected && context.is_browser() {
         return Err(Failure::bad(done.text));
     }
     let path = names::path_of("subscriptions", name.as_str());
-    Ok(respond(visit, done.text, &format!("{path}/messages?{}", query.encoded())))
+    Ok(respond(context, done.text, &format!("{path}/messages?{}", query.encoded())))
 }
 
 fn describe(result: &Redriven) -> String {
@@ -164,25 +164,25 @@ fn describe(result: &Redriven) -> String {
     text
 }
 
-fn number(ask: &Ask, name: &str) -> Result<Option<u64>, Failure> {
-    ask.form.get(name).map(|text| text.parse()).transpose().map_err(|_| Failure::bad(format!("{name} must be a number.")))
+fn number(request: &Request, name: &str) -> Result<Option<u64>, Failure> {
+    request.form.get(name).map(|text| text.parse()).transpose().map_err(|_| Failure::bad(format!("{name} must be a number.")))
 }
 
 /// Asks whether to redrive the number of messages that the form selects now.
 async fn confirm(
-    visit: &Visit,
+    context: &Context,
     name: &SubscriptionName,
     form: &Form,
     query: &MessageQuery,
     selector: &Selector,
     to: &Destination,
-) -> Result<Answer, Failure> {
-    let present_ms = visit.connector.engine().now_ms() + CLOCK_MARGIN_MS;
+) -> Result<Response, Failure> {
+    let present_ms = context.connector.engine().now_ms() + CLOCK_MARGIN_MS;
     let (count, cutoff_ms, matches) = match form.scope.as_str() {
-        "all" => (visit.connector.resources.backlog(name).await?.undelivered_messages, present_ms, String::new()),
+        "all" => (context.connector.resources.backlog(name).await?.undelivered_messages, present_ms, String::new()),
         "selected" => (form.selected.len() as u64, present_ms, String::new()),
         _ => {
-            let matches = Matches::default().count(visit, name, selector, COUNT_TIME).await?;
+            let matches = Matches::default().count(context, name, selector, COUNT_TIME).await?;
             (matches.found, matches.newest_ms, matches.describe())
         }
     };
@@ -196,11 +196,11 @@ async fn confirm(
         Destination::Topic(topic) => format!("all subscriptions of {topic}"),
     };
     let page = Confirmation {
-        frame: visit.frame("subscriptions", "Confirm the redrive"),
+        frame: context.frame("subscriptions", "Confirm the redrive"),
         resource: Resource::new("subscriptions", name.project(), name.id(), "/messages"),
         form,
         query,
-        view: ["as", "from"].map(|field| (field, visit.ask.field(field))),
+        view: ["as", "from"].map(|field| (field, context.request.field(field))),
         count,
         cutoff_ms,
         matches,

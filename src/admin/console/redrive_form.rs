@@ -1,6 +1,6 @@
 //! The redrive form, which the page of messages shows and the redrive reads.
 
-use super::exchange::Ask;
+use super::exchange::Request;
 
 /// The choices in the form, and why they were rejected.
 #[derive(Default)]
@@ -13,12 +13,12 @@ pub struct Form {
 }
 
 impl Form {
-    pub fn new(ask: &Ask) -> Self {
+    pub fn new(request: &Request) -> Self {
         Self {
-            scope: ask.field("scope").into(),
-            to: ask.field("to").into(),
-            topic: ask.field("topic").trim().into(),
-            selected: ask.form.keys().filter_map(|key| key.strip_prefix("selected.")).map(str::to_owned).collect(),
+            scope: request.field("scope").into(),
+            to: request.field("to").into(),
+            topic: request.field("topic").trim().into(),
+            selected: request.form.keys().filter_map(|key| key.strip_prefix("selected.")).map(str::to_owned).collect(),
             problem: None,
         }
     }

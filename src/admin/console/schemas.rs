@@ -6,8 +6,8 @@ use http::StatusCode;
 
 use super::{
     actions::Actions,
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Response, render},
     format,
     names::{self, Found, Resource, Search},
 };
@@ -46,10 +46,10 @@ struct List {
 }
 
 /// The list.
-pub async fn list(visit: Visit) -> Result<Answer, Failure> {
-    let mut search = visit.search().await?;
+pub async fn list(context: Context) -> Result<Response, Failure> {
+    let mut search = context.search().await?;
     let found: Found<Schema> =
-        names::find(&visit.connector, Kind::Schema, "schemas", &search, &visit.access.visible("schemas")).await?;
+        names::find(&context.connector, Kind::Schema, "schemas", &search, &context.access.visible("schemas")).await?;
     search.projects.extend(found.items.iter().map(|schema| schema.name.project().to_owned()));
 
     let row = |schema: &Schema| Row {
@@ -62,7 +62,7 @@ pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     };
     let rows = found.items.iter().map(row).collect();
     let next = found.next.map(|after| search.next("schemas", &after));
-    Ok(render(StatusCode::OK, &List { frame: visit.frame("schemas", "Schemas"), search, rows, next }))
+    Ok(render(StatusCode::OK, &List { frame: context.frame("schemas", "Schemas"), search, rows, next }))
 }
 
 struct Revision {
@@ -86,12 +86,12 @@ struct Page {
 }
 
 /// One schema: the newest revision, or the one that the query names.
-pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = SchemaName::new(&project, &id)?;
     let found =
-        visit.connector.engine().get(Kind::Schema, name.as_str()).await.map_err(crate::connector::ConnectorError::from)?;
+        context.connector.engine().get(Kind::Schema, name.as_str()).await.map_err(crate::connector::ConnectorError::from)?;
     let schema: Schema = record::deserialize(&found.ok_or_else(Failure::nothing)?)?;
-    let wanted = visit.ask.query.get("revision");
+    let wanted = context.request.query.get("revision");
     let shown = schema.revisions.iter().rev().find(|revision| wanted.is_none_or(|id| *id == revision.id));
     let shown = shown.ok_or_else(Failure::nothing)?;
     let path = names::path_of("schemas", name.as_str());
@@ -109,10 +109,10 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
         }
     };
     let definition: String = text.chars().take(MAX_DEFINITION).collect();
-    let actions = Actions::of(&visit, name.as_str(), schema.incarnation.to_string()).await;
+    let actions = Actions::of(&context, name.as_str(), schema.incarnation.to_string()).await;
     let page = Page {
         actions,
-        frame: visit.frame("schemas", name.id()),
+        frame: context.frame("schemas", name.id()),
         resource: Resource::new("schemas", &project, &id, ""),
         language: language(&shown.definition),
         revisions: revisions.collect(),

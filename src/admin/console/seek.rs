@@ -5,8 +5,8 @@ use axum::extract::Path;
 use super::{
     actions::{self, Question, Target},
     changes::{Done, confirmed, try_change, undoable_change},
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Response},
     format, once,
     problem::Problem,
     snapshots,
@@ -30,34 +30,34 @@ fn target<'a>(name: &'a SubscriptionName, form: &'static str) -> Target<'a> {
 }
 
 /// Moves the subscription to a time or a snapshot.
-pub async fn seek(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+pub async fn seek(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = SubscriptionName::new(&project, &id)?;
     let target = target(&name, "seek");
-    let (time, snapshot) = (visit.ask.field("time").trim(), visit.ask.field("snapshot").trim());
+    let (time, snapshot) = (context.request.field("time").trim(), context.request.field("snapshot").trim());
     let field = point(time).ok().map(|_| format!("time={time}"));
-    let record = visit.record((method::SEEK, "seek"), name.as_str()).with_fields(field.as_slice());
+    let record = context.record((method::SEEK, "seek"), name.as_str()).with_fields(field.as_slice());
 
     let seek = async {
-        let to = destination(&visit, &name).await?;
-        let purged = visit.connector.delivery.seek(&name, Some(to), SeekBy::DeliveryTime).await;
+        let to = destination(&context, &name).await?;
+        let purged = context.connector.delivery.seek(&name, Some(to), SeekBy::DeliveryTime).await;
         let purged = purged.map_err(|error| explain_seek(error, &name, snapshot))?;
 
         let to = if time.is_empty() { format!("the snapshot {snapshot}") } else { time.to_owned() };
         Ok(format!("The subscription was moved to {to}.{}", describe_purged(purged)))
     };
-    actions::submit(&visit, &target, async {
-        match question(&visit, &name).await? {
+    actions::submit(&context, &target, async {
+        match question(&context, &name).await? {
             Some(question) => Ok(question),
-            None => undoable_change(&visit, record, name.as_str(), target.path(), seek).await,
+            None => undoable_change(&context, record, name.as_str(), target.path(), seek).await,
         }
     })
     .await
 }
 
 /// Where the form says to seek, if the user may.
-async fn destination(visit: &Visit, name: &SubscriptionName) -> Result<SeekTo, Problem> {
-    confirmed(visit)?;
-    let to = match (visit.ask.field("time").trim(), visit.ask.field("snapshot").trim()) {
+async fn destination(context: &Context, name: &SubscriptionName) -> Result<SeekTo, Problem> {
+    confirmed(context)?;
+    let to = match (context.request.field("time").trim(), context.request.field("snapshot").trim()) {
         ("", "") => return Err(Problem::at("time", "Time", "enter a time or a snapshot")),
         ("", snapshot) => {
             let snapshot: SnapshotName = parse_name("snapshot", "Snapshot", snapshot, name.project())?;
@@ -67,7 +67,7 @@ async fn destination(visit: &Visit, name: &SubscriptionName) -> Result<SeekTo, P
         _ => return Err(Problem::at("snapshot", "Snapshot", "enter a time or a snapshot, not both")),
     };
 
-    match visit.requester()?.check(&Requirements::seek(name.as_str(), Some(&to))).await {
+    match context.requester()?.check(&Requirements::seek(name.as_str(), Some(&to))).await {
         Ok(()) => Ok(to),
         Err(error) if matches!(to, SeekTo::Snapshot(_)) => Err(Problem::from(error).marking("snapshot", "Snapshot")),
         Err(error) => Err(error.into()),
@@ -75,24 +75,28 @@ async fn destination(visit: &Visit, name: &SubscriptionName) -> Result<SeekTo, P
 }
 
 /// Asks before a seek to the snapshot of another subscription, which no undo reverses.
-async fn question(visit: &Visit, name: &SubscriptionName) -> Result<Option<Answer>, Problem> {
-    let is_script = !visit.is_browser() && !once::has_token(&visit.ask);
-    if is_script || visit.ask.field("snapshot").trim().is_empty() {
+async fn question(context: &Context, name: &SubscriptionName) -> Result<Option<Response>, Problem> {
+    let is_script = !context.is_browser() && !once::has_token(&context.request);
+    if is_script || context.request.field("snapshot").trim().is_empty() {
         return Ok(None);
     }
-    let SeekTo::Snapshot(snapshot) = destination(visit, name).await? else { return Ok(None) };
+    let SeekTo::Snapshot(snapshot) = destination(context, name).await? else { return Ok(None) };
 
-    let (resources, snapshot) = (&visit.connector.resources, SnapshotName::parse(&snapshot)?);
+    let (resources, snapshot) = (&context.connector.resources, SnapshotName::parse(&snapshot)?);
     let (stored, _) =
         resources.read_stored_snapshot(&snapshot).await.map_err(|error| explain_seek(error, name, snapshot.id()))?;
     let topic_incarnation = resources.read_stored(name).await?.0.subscription.topic_incarnation;
     let generation = stored.snapshot.incarnation.to_string();
-    if stored.is_of(name) || stored.snapshot.topic_incarnation != topic_incarnation || visit.ask.field(CONFIRMED) == generation {
+    if stored.is_of(name)
+        || stored.snapshot.topic_incarnation != topic_incarnation
+        || context.request.field(CONFIRMED) == generation
+    {
         return Ok(None);
     }
 
-    visit.inventory().await?;
-    let source = snapshots::source_of(visit, &stored).map_or_else(|| "another subscription".into(), |source| source.to_string());
+    context.inventory().await?;
+    let source =
+        snapshots::source_of(context, &stored).map_or_else(|| "another subscription".into(), |source| source.to_string());
     let (id, backlog) = (name.id(), format::count(resources.backlog(name).await?.undelivered_messages, "unacknowledged message"));
     let paragraphs = vec![
         format!("The snapshot {} was taken of {source}, not of {id}.", snapshot.id()),
@@ -104,7 +108,7 @@ async fn question(visit: &Visit, name: &SubscriptionName) -> Result<Option<Answe
     ];
 
     let title = "Seek to another subscription's snapshot?";
-    let mut question = Question::new(visit, title, paragraphs, "Seek and remove messages", target(name, "seek").path());
+    let mut question = Question::new(context, title, paragraphs, "Seek and remove messages", target(name, "seek").path());
     question.fields.insert(CONFIRMED.into(), generation);
     Ok(Some(question.page()))
 }
@@ -137,34 +141,35 @@ fn point(text: &str) -> Result<Span, Problem> {
 }
 
 /// Acknowledges everything published until now.
-pub async fn purge(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+pub async fn purge(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = SubscriptionName::new(&project, &id)?;
-    let (target, record) = (target(&name, "purge"), visit.record((method::SEEK, "purge"), name.as_str()));
+    let (target, record) = (target(&name, "purge"), context.record((method::SEEK, "purge"), name.as_str()));
 
     let purge = async {
-        confirmed(&visit)?;
-        let now = Span::from_ms(visit.connector.engine().now_ms());
-        let purged = visit.connector.delivery.seek(&name, Some(SeekTo::Time(now)), SeekBy::PublishTime).await?;
+        confirmed(&context)?;
+        let now = Span::from_ms(context.connector.engine().now_ms());
+        let purged = context.connector.delivery.seek(&name, Some(SeekTo::Time(now)), SeekBy::PublishTime).await?;
         Ok(format!("Everything published before now counts as acknowledged.{}", describe_purged(purged)))
     };
-    actions::submit(&visit, &target, undoable_change(&visit, record, name.as_str(), target.path(), purge)).await
+    actions::submit(&context, &target, undoable_change(&context, record, name.as_str(), target.path(), purge)).await
 }
 
 /// Takes a snapshot of the subscription.
-pub async fn snapshot(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+pub async fn snapshot(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = SubscriptionName::new(&project, &id)?;
-    let (target, record) = (target(&name, "snapshot"), visit.record((method::CREATE_SNAPSHOT, "create snapshot"), name.as_str()));
+    let (target, record) =
+        (target(&name, "snapshot"), context.record((method::CREATE_SNAPSHOT, "create snapshot"), name.as_str()));
 
     let create = async {
-        let given: Option<SnapshotName> = match visit.ask.field("snapshot").trim() {
+        let given: Option<SnapshotName> = match context.request.field("snapshot").trim() {
             "" => None,
             text => Some(parse_name("snapshot", "Name", text, &project)?),
         };
         let full = given.map(|given| given.to_string()).unwrap_or_default();
-        let _creating = visit.requester()?.admit(&Requirements::create_snapshot(&full, name.as_str())).await?;
+        let _creating = context.requester()?.admit(&Requirements::create_snapshot(&full, name.as_str())).await?;
 
         let draft = SnapshotDraft { name: full, ..SnapshotDraft::default() };
-        let view = visit.connector.resources.create_snapshot(draft, &name).await.map_err(|error| match &error {
+        let view = context.connector.resources.create_snapshot(draft, &name).await.map_err(|error| match &error {
             ConnectorError::Exists(id) => {
                 let why = format!("the snapshot {id} already exists");
                 Problem::from(error).reworded("snapshot", "Name", &why)
@@ -173,5 +178,5 @@ pub async fn snapshot(Path((project, id)): ResourcePath, visit: Visit) -> Result
         })?;
         Ok(Done::from(format!("The snapshot {} was created.", view.snapshot.name)).creating(view.snapshot.name.as_str()))
     };
-    actions::submit(&visit, &target, try_change(&visit, record, target.path(), create)).await
+    actions::submit(&context, &target, try_change(&context, record, target.path(), create)).await
 }

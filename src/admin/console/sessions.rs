@@ -6,8 +6,8 @@ use http::StatusCode;
 
 use super::{
     changes::change,
-    context::Visit,
-    exchange::{Answer, Failure, Frame, render},
+    context::Context,
+    exchange::{Failure, Frame, Response, render},
     format,
 };
 use crate::{
@@ -33,12 +33,12 @@ struct Page {
     rows: Vec<Row>,
 }
 
-pub async fn list(visit: Visit) -> Result<Answer, Failure> {
-    let own = auth::session(&visit.ask.headers).map(id_of);
-    let now_ms = visit.connector.engine().now_ms();
+pub async fn list(context: Context) -> Result<Response, Failure> {
+    let own = auth::session(&context.request.headers).map(id_of);
+    let now_ms = context.connector.engine().now_ms();
 
     let mut rows = Vec::new();
-    for (id, session) in visit.admin.sessions()?.list().await? {
+    for (id, session) in context.admin.sessions()?.list().await? {
         let principals = session.members.iter().filter(|member| *member == session.subject() || member.starts_with("user:"));
         rows.push(Row {
             is_own: own.as_ref() == Some(&id),
@@ -51,10 +51,10 @@ pub async fn list(visit: Visit) -> Result<Answer, Failure> {
             failure: session.check_failure().map(format::visible),
         });
     }
-    Ok(render(StatusCode::OK, &Page { frame: visit.frame("sessions", "Sessions"), rows }))
+    Ok(render(StatusCode::OK, &Page { frame: context.frame("sessions", "Sessions"), rows }))
 }
 
-pub async fn end(Path(id): Path<String>, visit: Visit) -> Result<Answer, Failure> {
-    let record = visit.record((method::END_SESSION, "end session"), "");
-    change(&visit, record, "/sessions".into(), visit.admin.end_session(&id)).await
+pub async fn end(Path(id): Path<String>, context: Context) -> Result<Response, Failure> {
+    let record = context.record((method::END_SESSION, "end session"), "");
+    change(&context, record, "/sessions".into(), context.admin.end_session(&id)).await
 }

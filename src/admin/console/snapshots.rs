@@ -7,8 +7,8 @@ use http::StatusCode;
 use super::{
     actions::{self, Target},
     changes::{confirmed, try_change},
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Response, render},
     format,
     names::{self, Found, Search},
 };
@@ -46,20 +46,20 @@ struct List {
 }
 
 /// The list.
-pub async fn list(visit: Visit) -> Result<Answer, Failure> {
-    let mut search = visit.search().await?;
+pub async fn list(context: Context) -> Result<Response, Failure> {
+    let mut search = context.search().await?;
     let found: Found<StoredSnapshot> =
-        names::find(&visit.connector, Kind::Snapshot, "snapshots", &search, &visit.access.visible("snapshots")).await?;
+        names::find(&context.connector, Kind::Snapshot, "snapshots", &search, &context.access.visible("snapshots")).await?;
     search.projects.extend(found.items.iter().map(|stored| stored.snapshot.name.project().to_owned()));
 
-    let now_ms = visit.connector.engine().now_ms();
+    let now_ms = context.connector.engine().now_ms();
     let row = |stored @ StoredSnapshot { snapshot, .. }: &StoredSnapshot, held: PermissionSet| Row {
         path: names::path_of("snapshots", snapshot.name.as_str()),
         project: snapshot.name.project().to_owned(),
         id: snapshot.name.id().to_owned(),
         topic: snapshot.topic.to_string(),
         topic_path: names::path_of("topics", snapshot.topic.as_str()),
-        source: source_of(&visit, stored).map(|name| (name.id().to_owned(), names::path_of("subscriptions", name.as_str()))),
+        source: source_of(&context, stored).map(|name| (name.id().to_owned(), names::path_of("subscriptions", name.as_str()))),
         generation: snapshot.incarnation,
         expires: format::time(snapshot.expire_time_ms),
         may_read_policy: held.contains(Permission::SnapshotsGetIamPolicy),
@@ -69,33 +69,33 @@ pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     let mut rows = Vec::new();
     // One whose time has come is gone, even where it was not cleared away yet.
     for stored in found.items.iter().filter(|stored| stored.snapshot.expire_time_ms > now_ms) {
-        rows.push(row(stored, visit.access.held(stored.snapshot.name.as_str()).await));
+        rows.push(row(stored, context.access.held(stored.snapshot.name.as_str()).await));
     }
 
     let next = found.next.map(|after| search.next("snapshots", &after));
-    Ok(render(StatusCode::OK, &List { frame: visit.frame("snapshots", "Snapshots"), search, rows, next }))
+    Ok(render(StatusCode::OK, &List { frame: context.frame("snapshots", "Snapshots"), search, rows, next }))
 }
 
 /// The subscription that a snapshot was taken of, if it still exists and the caller sees it. The inventory must be up to date.
-pub fn source_of(visit: &Visit, stored: &StoredSnapshot) -> Option<SubscriptionName> {
-    let visible = visit.access.visible("subscriptions");
-    let resources = visit.connector.monitor.inventory.resources();
+pub fn source_of(context: &Context, stored: &StoredSnapshot) -> Option<SubscriptionName> {
+    let visible = context.access.visible("subscriptions");
+    let resources = context.connector.monitor.inventory.resources();
     let mut names = resources.attached_to(stored.snapshot.topic_incarnation).map(|item| &item.summary.name);
     names.find(|name| stored.is_of(name) && visible.contains(name.project())).cloned()
 }
 
-pub async fn delete(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+pub async fn delete(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = SnapshotName::new(&project, &id)?;
     let target = Target { collection: "snapshots", project: &project, id: &id, form: "delete" };
-    let record = visit.record((method::DELETE_SNAPSHOT, "delete snapshot"), name.as_str());
+    let record = context.record((method::DELETE_SNAPSHOT, "delete snapshot"), name.as_str());
 
     let delete = async {
-        confirmed(&visit)?;
-        visit.connector.resources.delete_snapshot(&name).await.map_err(|error| match error {
+        confirmed(&context)?;
+        context.connector.resources.delete_snapshot(&name).await.map_err(|error| match error {
             ConnectorError::NotFound(_) => Failure::new(StatusCode::NOT_FOUND, format!("There is no snapshot {name}.")),
             error => error.into(),
         })?;
         Ok(format!("The snapshot {name} was deleted."))
     };
-    actions::submit(&visit, &target, try_change(&visit, record, "/snapshots".into(), delete)).await
+    actions::submit(&context, &target, try_change(&context, record, "/snapshots".into(), delete)).await
 }

@@ -2,7 +2,7 @@
 
 use askama::Template;
 
-use super::{context::Visit, exchange::Failure, table};
+use super::{context::Context, exchange::Failure, table};
 use crate::{
     admin::diagnosis::survey::Survey,
     connector::{diagnosis::status::State, monitor::inventory::Item},
@@ -24,10 +24,10 @@ pub struct StateFilter {
 
 impl StateFilter {
     /// Counts `items` by state, and keeps those in the state that the query names.
-    pub fn apply(visit: &Visit, path: &str, survey: &Survey, items: &mut Vec<Item>) -> Result<Self, Failure> {
+    pub fn apply(context: &Context, path: &str, survey: &Survey, items: &mut Vec<Item>) -> Result<Self, Failure> {
         let invalid = || Failure::bad("The state must be error, warning, ok or unknown.");
         let parse = |text: &String| State::ALL.into_iter().find(|state| state.label() == text).ok_or_else(invalid);
-        let mut query = visit.ask.query.clone();
+        let mut query = context.request.query.clone();
         let chosen = query.remove("state").filter(|text| !text.is_empty()).as_ref().map(parse).transpose()?;
         let sort = query.get("sort").map(|sort| format!("&sort={}", super::names::segment(sort))).unwrap_or_default();
         let base = table::search_link(path, &query);

@@ -6,8 +6,8 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
-    context::Visit,
-    exchange::{Answer, Failure, Frame, render},
+    context::Context,
+    exchange::{Failure, Frame, Response, render},
     format, names,
 };
 use crate::{
@@ -63,11 +63,11 @@ impl ListedHolder {
     }
 }
 
-pub async fn page(visit: Visit) -> Result<Answer, Failure> {
-    let search = visit.search().await?;
+pub async fn page(context: Context) -> Result<Response, Failure> {
+    let search = context.search().await?;
     let is_selected = |project: &str| search.project.is_empty() || search.project == project;
-    let storage = storage::list(&visit.connector, &visit.access, &is_selected).await?;
+    let storage = storage::list(&context.connector, &context.access, &is_selected).await?;
 
-    let page = Page { frame: visit.frame("storage", "Storage"), projects: search.projects, project: search.project, storage };
+    let page = Page { frame: context.frame("storage", "Storage"), projects: search.projects, project: search.project, storage };
     Ok(render(StatusCode::OK, &page))
 }

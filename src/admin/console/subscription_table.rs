@@ -6,8 +6,8 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
-    context::Visit,
-    exchange::{Answer, Failure, Frame, render},
+    context::Context,
+    exchange::{Failure, Frame, Response, render},
     format,
     names::{self, Search},
     states::StateFilter,
@@ -47,9 +47,9 @@ pub struct Row {
 }
 
 impl Row {
-    pub fn new(visit: &Visit, item: Item, status: Option<Arc<Status>>) -> Self {
-        let acknowledged = visit.rate(item.summary.queue.incarnation, Flow::Acknowledged);
-        Self { item, status, acknowledged, now_ms: visit.connector.engine().now_ms() }
+    pub fn new(context: &Context, item: Item, status: Option<Arc<Status>>) -> Self {
+        let acknowledged = context.rate(item.summary.queue.incarnation, Flow::Acknowledged);
+        Self { item, status, acknowledged, now_ms: context.connector.engine().now_ms() }
     }
 
     pub fn state(&self) -> State {
@@ -99,16 +99,22 @@ impl Row {
 }
 
 /// Chooses a page of `items` by their last known backlogs, then reads the current backlogs of that page.
-pub async fn table(visit: &Visit, path: &str, query: &HashMap<String, String>, survey: &Survey, items: Vec<Item>) -> Table<Row> {
-    let now_ms = visit.connector.engine().now_ms();
+pub async fn table(
+    context: &Context,
+    path: &str,
+    query: &HashMap<String, String>,
+    survey: &Survey,
+    items: Vec<Item>,
+) -> Table<Row> {
+    let now_ms = context.connector.engine().now_ms();
     let row = |item: Item| {
         let status = survey.status(&item).cloned();
-        Row { now_ms, ..Row::new(visit, item, status) }
+        Row { now_ms, ..Row::new(context, item, status) }
     };
     let rows = items.into_iter().map(row).collect();
     let mut table = Table::new(path, query, COLUMNS, rows);
     let shown = table.rows.iter().map(|row| row.item.clone()).collect();
-    let shown = visit.refreshed(shown).await;
+    let shown = context.refreshed(shown).await;
     table.rows.iter_mut().zip(shown).for_each(|(row, item)| row.item = item);
     table.sort_rows();
     table
@@ -123,12 +129,12 @@ struct List {
     table: Table<Row>,
 }
 
-pub async fn list(visit: Visit) -> Result<Answer, Failure> {
-    let search = visit.search().await?;
+pub async fn list(context: Context) -> Result<Response, Failure> {
+    let search = context.search().await?;
     let matches = |item: &Item| search.matches(item.summary.name.as_str(), &item.summary.keywords);
-    let survey = visit.survey().await?;
-    let mut items = visit.subscriptions(matches);
-    let states = StateFilter::apply(&visit, "/subscriptions", &survey, &mut items)?;
-    let table = table(&visit, "/subscriptions", &visit.ask.query, &survey, items).await;
-    Ok(render(StatusCode::OK, &List { frame: visit.frame("subscriptions", "Subscriptions"), search, states, table }))
+    let survey = context.survey().await?;
+    let mut items = context.subscriptions(matches);
+    let states = StateFilter::apply(&context, "/subscriptions", &survey, &mut items)?;
+    let table = table(&context, "/subscriptions", &context.request.query, &survey, items).await;
+    Ok(render(StatusCode::OK, &List { frame: context.frame("subscriptions", "Subscriptions"), search, states, table }))
 }

@@ -8,8 +8,8 @@ use http::StatusCode;
 
 use super::{
     actions::Actions,
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Response, render},
     flow::Diagram,
     format,
     names::{PAGE, Resource},
@@ -75,21 +75,21 @@ struct ConsumerRow {
 }
 
 /// One subscription.
-pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let connector = &visit.connector;
+pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    let connector = &context.connector;
     let name = SubscriptionName::new(&project, &id)?;
     let stored @ Stored { subscription, export, .. } = &connector.resources.read_stored(&name).await?.0;
     let item = Item::new(stored);
     let (survey, diagnosis, totals) = tokio::join!(
-        visit.survey(),
-        diagnose(&visit.admin, connector, visit.operator.as_ref(), visit.ask.peer, &name),
+        context.survey(),
+        diagnose(&context.admin, connector, context.operator.as_ref(), context.request.peer, &name),
         connector.operations.subscription_totals(&item.summary.queue)
     );
     let survey = survey?;
     let totals = totals?;
     let diagnosis = diagnosis.inspect_err(|error| tracing::debug!(%error, "cannot diagnose {name}")).ok();
-    let item = visit.refreshed(vec![item]).await.pop().ok_or_else(Failure::nothing)?;
-    let row = Row::new(&visit, item, diagnosis.as_ref().map(|diagnosis| Arc::new(Status::of(diagnosis))));
+    let item = context.refreshed(vec![item]).await.pop().ok_or_else(Failure::nothing)?;
+    let row = Row::new(&context, item, diagnosis.as_ref().map(|diagnosis| Arc::new(Status::of(diagnosis))));
     let by_labels =
         connector.resources.expiry_period_ms(&name).await.map(|period_ms| {
             ("Expires by its topic's labels", format!("after {} of inactivity", format::exact_duration(period_ms)))
@@ -97,20 +97,20 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
     let extended = (stored.extended_retention_ms > 0)
         .then(|| ("Message retention by its topic", format::exact_duration(stored.retention_ms())));
     let from_topic = by_labels.into_iter().chain(extended).collect();
-    let mut actions = Actions::of(&visit, name.as_str(), subscription.incarnation.to_string()).await;
+    let mut actions = Actions::of(&context, name.as_str(), subscription.incarnation.to_string()).await;
     actions.scheduled = row.item.scheduled;
     let page = Page {
         actions,
-        frame: visit.frame("subscriptions", name.id()),
+        frame: context.frame("subscriptions", name.id()),
         resource: Resource::new("subscriptions", &project, &id, ""),
         idle: format::age(row.item.stats.as_ref().map(|stats| stats.last_active_ms), connector.engine().now_ms()),
-        diagram: Diagram::of_subscription(&visit, &survey, &row),
+        diagram: Diagram::of_subscription(&context, &survey, &row),
         row,
         consumers: diagnosis.as_ref().map(consumers).unwrap_or_default(),
         diagnosis,
         counters: COUNTERS.into_iter().filter_map(|(name, label)| Some((label, totals.get(name)?))).collect(),
         uncounted_nodes: totals.missing_nodes,
-        settings: [export_settings(export), from_topic, settings(subscription, visit.operator.is_some())].concat(),
+        settings: [export_settings(export), from_topic, settings(subscription, context.operator.is_some())].concat(),
         labels: subscription.labels.clone().into_iter().collect(),
         transforms: subscription.message_transforms.iter().map(|t| (t.function_name.clone(), t.code.clone())).collect(),
     };

@@ -5,8 +5,8 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Response, render},
     messages::MessageQuery,
     names::{Resource, segment},
 };
@@ -28,22 +28,22 @@ impl Page {
     }
 }
 
-pub async fn of_topic(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    visit.connector.resources.topic(&TopicName::new(&project, &id)?).await?;
-    page(&visit, "topics", &project, &id)
+pub async fn of_topic(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    context.connector.resources.topic(&TopicName::new(&project, &id)?).await?;
+    page(&context, "topics", &project, &id)
 }
 
-pub async fn of_subscription(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    visit.connector.resources.subscription(&SubscriptionName::new(&project, &id)?).await?;
-    page(&visit, "subscriptions", &project, &id)
+pub async fn of_subscription(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
+    context.connector.resources.subscription(&SubscriptionName::new(&project, &id)?).await?;
+    page(&context, "subscriptions", &project, &id)
 }
 
-fn page(visit: &Visit, collection: &'static str, project: &str, id: &str) -> Result<Answer, Failure> {
-    visit.require_operator()?;
+fn page(context: &Context, collection: &'static str, project: &str, id: &str) -> Result<Response, Failure> {
+    context.require_operator()?;
     let page = Page {
-        frame: visit.frame(collection, format!("Live tail of {id}")),
+        frame: context.frame(collection, format!("Live tail of {id}")),
         resource: Resource::new(collection, project, id, "/tail"),
-        query: MessageQuery::new(&visit.ask.query),
+        query: MessageQuery::new(&context.request.query),
     };
     Ok(render(StatusCode::OK, &page))
 }

@@ -8,8 +8,8 @@ use http::StatusCode;
 
 use super::{
     actions::Actions,
-    context::{ResourcePath, Visit},
-    exchange::{Answer, Failure, Frame, render},
+    context::{Context, ResourcePath},
+    exchange::{Failure, Frame, Response, render},
     flow::Diagram,
     format,
     names::{self, Resource, Search},
@@ -72,12 +72,12 @@ impl Row {
     }
 }
 
-fn rows(visit: &Visit, survey: &Survey, search: &Search) -> Vec<Row> {
+fn rows(context: &Context, survey: &Survey, search: &Search) -> Vec<Row> {
     let mut sums: HashMap<u64, Sums> = HashMap::new();
-    for item in visit.connector.monitor.inventory.resources().subscriptions.values().filter(|item| !item.summary.is_detached) {
+    for item in context.connector.monitor.inventory.resources().subscriptions.values().filter(|item| !item.summary.is_detached) {
         sums.entry(item.summary.topic_incarnation).or_default().subscriptions += 1;
     }
-    for item in &visit.subscriptions(|item| !item.summary.is_detached) {
+    for item in &context.subscriptions(|item| !item.summary.is_detached) {
         let (sums, state) = (sums.entry(item.summary.topic_incarnation).or_default(), survey.state(item));
         sums.backlog += item.backlog().messages;
         sums.errors += usize::from(state == State::Error);
@@ -85,9 +85,9 @@ fn rows(visit: &Visit, survey: &Survey, search: &Search) -> Vec<Row> {
     }
     let row = |topic: &Arc<TopicSummary>| {
         let sums = sums.get(&topic.incarnation).copied().unwrap_or_default();
-        Row { topic: topic.clone(), sums, published: visit.rate(topic.incarnation, Flow::Published) }
+        Row { topic: topic.clone(), sums, published: context.rate(topic.incarnation, Flow::Published) }
     };
-    visit.topics().iter().filter(|topic| search.matches(topic.name.as_str(), &topic.keywords)).map(row).collect()
+    context.topics().iter().filter(|topic| search.matches(topic.name.as_str(), &topic.keywords)).map(row).collect()
 }
 
 #[derive(Template)]
@@ -99,12 +99,12 @@ struct List {
 }
 
 /// The list.
-pub async fn list(visit: Visit) -> Result<Answer, Failure> {
-    let search = visit.search().await?;
-    let survey = visit.survey().await?;
-    let rows = rows(&visit, &survey, &search);
-    let table = Table::new("/topics", &visit.ask.query, COLUMNS, rows);
-    Ok(render(StatusCode::OK, &List { frame: visit.frame("topics", "Topics"), search, table }))
+pub async fn list(context: Context) -> Result<Response, Failure> {
+    let search = context.search().await?;
+    let survey = context.survey().await?;
+    let rows = rows(&context, &survey, &search);
+    let table = Table::new("/topics", &context.request.query, COLUMNS, rows);
+    Ok(render(StatusCode::OK, &List { frame: context.frame("topics", "Topics"), search, table }))
 }
 
 #[derive(Template)]
@@ -131,34 +131,34 @@ struct Page {
 }
 
 /// One topic.
-pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = TopicName::new(&project, &id)?;
-    let view = visit.connector.resources.get_topic(&name).await?.view;
+    let view = context.connector.resources.get_topic(&name).await?.view;
     let topic = &view.topic;
     let resource = Resource::new("topics", &project, &id, "");
-    let (survey, totals) = tokio::join!(visit.survey(), visit.connector.operations.topic_totals(&name));
+    let (survey, totals) = tokio::join!(context.survey(), context.connector.operations.topic_totals(&name));
     let survey = survey?;
     let totals = totals?;
     let mut attached =
-        visit.subscriptions(|item| item.summary.topic_incarnation == topic.incarnation && !item.summary.is_detached);
+        context.subscriptions(|item| item.summary.topic_incarnation == topic.incarnation && !item.summary.is_detached);
     let subscriptions = attached.len();
-    let states = StateFilter::apply(&visit, &resource.path, &survey, &mut attached)?;
-    let table = subscription_table::table(&visit, &resource.path, &visit.ask.query, &survey, attached).await;
-    let (stored, _) = visit.connector.resources.read_stored_topic(&name).await?;
+    let states = StateFilter::apply(&context, &resource.path, &survey, &mut attached)?;
+    let table = subscription_table::table(&context, &resource.path, &context.request.query, &survey, attached).await;
+    let (stored, _) = context.connector.resources.read_stored_topic(&name).await?;
     let schema = topic.schema_settings.as_ref().map(|settings| {
         let text = if view.schema_deleted { "deleted".to_owned() } else { settings.schema.to_string() };
         (text, names::path_of("schemas", settings.schema.as_str()))
     });
-    let actions = Actions::of(&visit, name.as_str(), topic.incarnation.to_string()).await;
+    let actions = Actions::of(&context, name.as_str(), topic.incarnation.to_string()).await;
     let page = Page {
-        frame: visit.frame("topics", name.id()),
+        frame: context.frame("topics", name.id()),
         resource,
-        publish_rate: format::rate(visit.rate(topic.incarnation, Flow::Published)),
+        publish_rate: format::rate(context.rate(topic.incarnation, Flow::Published)),
         counters: counters(&totals, topic),
         uncounted_nodes: totals.missing_nodes,
-        diagram: Diagram::of_topic(&visit, &survey, &name, states.chosen),
+        diagram: Diagram::of_topic(&context, &survey, &name, states.chosen),
         subscriptions,
-        others: unlisted_subscriptions(&visit, topic),
+        others: unlisted_subscriptions(&context, topic),
         states,
         table,
         subscribe_path: format!(
@@ -175,9 +175,9 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
     Ok(render(StatusCode::OK, &page))
 }
 
-fn unlisted_subscriptions(visit: &Visit, topic: &Topic) -> Vec<SubscriptionName> {
-    let visible = visit.access.visible("subscriptions");
-    let resources = visit.connector.monitor.inventory.resources();
+fn unlisted_subscriptions(context: &Context, topic: &Topic) -> Vec<SubscriptionName> {
+    let visible = context.access.visible("subscriptions");
+    let resources = context.connector.monitor.inventory.resources();
     let names = resources.attached_to(topic.incarnation).map(|item| &item.summary.name);
     names.filter(|name| !visible.contains(name.project())).cloned().collect()
 }

@@ -5,8 +5,8 @@ use http::StatusCode;
 
 use super::{
     changes::{check_sure, respond},
-    context::Visit,
-    exchange::{Answer, Failure, Frame, render},
+    context::Context,
+    exchange::{Failure, Frame, Response, render},
     format,
     names::{Search, segment},
     table::{Column, Key, Table},
@@ -95,15 +95,15 @@ fn summarize(outcome: &Outcome) -> String {
 }
 
 /// The address of the plan for a change of a resource that was made at `since_ms` or later, if the user can undo one.
-pub async fn find_link(visit: &Visit, name: &str, since_ms: u64) -> Option<String> {
-    if visit.connector.resources.undo_window_ms() == 0 {
+pub async fn find_link(context: &Context, name: &str, since_ms: u64) -> Option<String> {
+    if context.connector.resources.undo_window_ms() == 0 {
         return None;
     }
 
-    let list = undo::list(&visit.connector, &visit.access).await.ok()?;
+    let list = undo::list(&context.connector, &context.access).await.ok()?;
     let change = list.changes.iter().find(|change| change.name == name && change.at_ms >= since_ms)?;
 
-    let is_evicted = visit.connector.observer.storage.figures().evicts(name.split('/').nth(1)?, change.bytes.unwrap_or(0));
+    let is_evicted = context.connector.observer.storage.figures().evicts(name.split('/').nth(1)?, change.bytes.unwrap_or(0));
     (!is_evicted).then(|| link_to(change))
 }
 
@@ -121,52 +121,52 @@ fn read_options(field: impl Fn(&str) -> String) -> Options {
     }
 }
 
-async fn run(visit: &Visit, options: &Options) -> Result<Outcome, Failure> {
-    let record = |action: Action, resource: &str| visit.record(action, resource);
-    Undoer { admin: &visit.admin, connector: &visit.connector, access: &visit.access, record: &record }.run(options).await
+async fn run(context: &Context, options: &Options) -> Result<Outcome, Failure> {
+    let record = |action: Action, resource: &str| context.record(action, resource);
+    Undoer { admin: &context.admin, connector: &context.connector, access: &context.access, record: &record }.run(options).await
 }
 
-pub async fn page(visit: Visit) -> Result<Answer, Failure> {
-    visit.require_operator()?;
+pub async fn page(context: Context) -> Result<Response, Failure> {
+    context.require_operator()?;
 
-    let options = read_options(|name| visit.ask.query.get(name).cloned().unwrap_or_default());
+    let options = read_options(|name| context.request.query.get(name).cloned().unwrap_or_default());
     if options.id.is_none() {
-        return show_list(&visit).await;
+        return show_list(&context).await;
     }
 
     let options = Options { dry_run: true, discard: false, ..options };
-    let planned = run(&visit, &options).await;
-    show_plan(&visit, options, planned).await
+    let planned = run(&context, &options).await;
+    show_plan(&context, options, planned).await
 }
 
-async fn show_list(visit: &Visit) -> Result<Answer, Failure> {
-    let changes = undo::list(&visit.connector, &visit.access).await?.changes;
-    let mut search = visit.search().await?;
+async fn show_list(context: &Context) -> Result<Response, Failure> {
+    let changes = undo::list(&context.connector, &context.access).await?.changes;
+    let mut search = context.search().await?;
     search.projects.extend(changes.iter().filter_map(|change| change.name.split('/').nth(1)).map(str::to_owned));
 
-    let now_ms = visit.connector.engine().now_ms();
+    let now_ms = context.connector.engine().now_ms();
     let mut rows: Vec<_> = changes.into_iter().map(|change| Row::new(change, now_ms)).collect();
     rows.retain(|row| search.matches(&row.change.name, &format!("{} {}", row.title, row.change.actor).to_lowercase()));
 
-    let table = Table::new("/undo", &visit.ask.query, COLUMNS, rows);
-    Ok(render(StatusCode::OK, &ListPage { frame: visit.frame("undo", "Undo"), search, table }))
+    let table = Table::new("/undo", &context.request.query, COLUMNS, rows);
+    Ok(render(StatusCode::OK, &ListPage { frame: context.frame("undo", "Undo"), search, table }))
 }
 
 /// Shows a plan, or why there is none, with the options that can resolve that.
-async fn show_plan(visit: &Visit, options: Options, planned: Result<Outcome, Failure>) -> Result<Answer, Failure> {
+async fn show_plan(context: &Context, options: Options, planned: Result<Outcome, Failure>) -> Result<Response, Failure> {
     let change = match &planned {
         Ok(outcome) if outcome.state == State::Planned || outcome.rejected > 0 => Some(outcome.change.clone()),
         Ok(_) => None,
         Err(_) => {
-            let changes = undo::list(&visit.connector, &visit.access).await?.changes;
+            let changes = undo::list(&context.connector, &context.access).await?.changes;
             changes.into_iter().find(|change| Some(&change.id) == options.id.as_ref())
         }
     };
     let Some(change) = change else { return Err(Failure::new(StatusCode::CONFLICT, summarize(&planned?))) };
 
-    let row = Row::new(change, visit.connector.engine().now_ms());
+    let row = Row::new(change, context.connector.engine().now_ms());
     let mut page =
-        PlanPage { frame: visit.frame("undo", "Undo"), row, options, steps: Vec::new(), remarks: Vec::new(), problem: None };
+        PlanPage { frame: context.frame("undo", "Undo"), row, options, steps: Vec::new(), remarks: Vec::new(), problem: None };
     let status = planned.as_ref().map_or_else(|failure| failure.status, |_| StatusCode::OK);
     match planned {
         Ok(outcome) => {
@@ -179,18 +179,18 @@ async fn show_plan(visit: &Visit, options: Options, planned: Result<Outcome, Fai
     Ok(render(status, &page))
 }
 
-pub async fn submit(visit: Visit) -> Result<Answer, Failure> {
-    let options = read_options(|name| visit.ask.field(name).to_owned());
+pub async fn submit(context: Context) -> Result<Response, Failure> {
+    let options = read_options(|name| context.request.field(name).to_owned());
     if options.discard {
-        check_sure(&visit)?;
+        check_sure(&context)?;
     }
 
-    match run(&visit, &options).await {
-        outcome if !visit.is_browser() => Ok(respond(&visit, outcome?.describe(), "/undo")),
+    match run(&context, &options).await {
+        outcome if !context.is_browser() => Ok(respond(&context, outcome?.describe(), "/undo")),
         Ok(outcome) => {
             let text = [vec![summarize(&outcome)], outcome.remarks(FrontEnd::Console)].concat().join(" ");
-            Ok(respond(&visit, text, "/undo"))
+            Ok(respond(&context, text, "/undo"))
         }
-        failed => show_plan(&visit, options, failed).await,
+        failed => show_plan(&context, options, failed).await,
     }
 }

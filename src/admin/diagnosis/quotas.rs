@@ -92,13 +92,13 @@ impl QuotaStatus {
 
 impl Admin {
     pub(crate) fn has_quotas(&self) -> bool {
-        self.guard().is_some_and(|guard| guard.meter().is_on())
+        self.guard().is_some_and(|guard| guard.quotas().is_on())
     }
 
     /// The quotas that have a limit, by project. The inventory must be in sync.
     pub(crate) fn quotas(&self, reports: &[QuotaReport], visible: &Visible) -> Vec<QuotaStatus> {
         let Some(guard) = self.guard().filter(|_| self.has_quotas()) else { return Vec::new() };
-        let overridden = guard.meter().overridden_projects();
+        let overridden = guard.quotas().overridden_projects();
         let storage = guard.connector.observer.storage.figures();
         let resources = guard.connector.monitor.inventory.resources();
 
@@ -127,7 +127,7 @@ impl Admin {
 
         let mut statuses = Vec::new();
         for (project, sums) in projects.into_iter().filter(|(project, _)| visible.contains(project)) {
-            let limits = guard.meter().limits(project);
+            let limits = guard.quotas().limits(project);
             let limited = Quota::ALL.into_iter().zip(sums).filter(|(quota, _)| limits.of(*quota) > 0);
             statuses.extend(limited.map(|(quota, sum)| QuotaStatus::new(project, quota, limits.of(quota), sum)));
         }

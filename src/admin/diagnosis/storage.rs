@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::{
     admin::{Admin, access::Access},
     audit,
-    broker::MeasureValue,
+    broker::MetricValue,
     connector::{
         Connector, ConnectorError,
         diagnosis::status::State,
@@ -124,7 +124,7 @@ pub(crate) async fn list_if_short(
 async fn is_broker_short(connector: &Connector) -> bool {
     let engine = connector.engine();
     let is_full =
-        engine.measures().iter().any(|measure| measure.name == "short_of_space" && measure.value == MeasureValue::Gauge(1.0));
+        engine.metrics().iter().any(|measure| measure.name == "short_of_space" && measure.value == MetricValue::Gauge(1.0));
     let Some(bulk) = engine.bulk().filter(|_| !is_full) else { return is_full };
 
     bulk.used_percent().await.is_ok_and(|percent| percent >= WARNING_PERCENT)

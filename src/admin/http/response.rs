@@ -2,11 +2,11 @@
 
 use axum::{body::Body, response::IntoResponse};
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header};
+use http::{HeaderValue, StatusCode, header};
 
 use crate::connector::ConnectorError;
 
-pub type Answer = Response<Body>;
+pub type Response = http::Response<Body>;
 
 pub const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -33,8 +33,8 @@ impl Failure {
 
 /// Plain text. The failure is attached as an extension, so that middleware can render it as a page for browsers.
 impl IntoResponse for Failure {
-    fn into_response(self) -> Answer {
-        let mut response = answer(self.status, TEXT, format!("{}\n", self.text));
+    fn into_response(self) -> Response {
+        let mut response = respond(self.status, TEXT, format!("{}\n", self.text));
         response.extensions_mut().insert(self);
         response
     }
@@ -66,7 +66,7 @@ impl From<crate::model::NameError> for Failure {
 }
 
 /// An answer with headers that keep browsers from guessing and from remembering.
-pub fn answer(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
+pub fn respond(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response {
     let mut answer = Response::new(Body::from(Into::<Bytes>::into(body)));
     *answer.status_mut() = status;
     let headers = answer.headers_mut();

@@ -10,7 +10,7 @@ use axum::{
 };
 use http::StatusCode;
 
-use super::response::{Answer, Failure};
+use super::response::{Failure, Response};
 use crate::{
     admin::{Admin, auth::operators::Operator},
     audit::{method, serving},
@@ -77,7 +77,7 @@ fn method_of(path: &str) -> Option<&'static str> {
     })
 }
 
-async fn name_method(State(method): State<Option<&'static str>>, request: Request, next: Next) -> Answer {
+async fn name_method(State(method): State<Option<&'static str>>, request: Request, next: Next) -> Response {
     serving(method, next.run(request)).await
 }
 
@@ -86,7 +86,7 @@ async fn authorize(
     Path(path): Path<HashMap<String, String>>,
     mut request: Request,
     next: Next,
-) -> Result<Answer, Failure> {
+) -> Result<Response, Failure> {
     // Policies do not apply to an address that requires no credentials. Its handlers show only states.
     let Some(operator) = request.extensions_mut().get_mut::<Operator>() else { return Ok(next.run(request).await) };
 

@@ -20,7 +20,7 @@ use tower_http::{CompressionLevel, compression::CompressionLayer};
 
 use super::{
     peer::Peer,
-    response::{Answer, Failure, TEXT, answer},
+    response::{Failure, Response, TEXT, respond},
 };
 use crate::{
     admin::{
@@ -68,7 +68,7 @@ impl Admin {
         }
         let router = router
             .route("/drained", get(drained))
-            .route("/livez", get(|| async { answer(StatusCode::OK, TEXT, "Ok\n") }))
+            .route("/livez", get(|| async { respond(StatusCode::OK, TEXT, "Ok\n") }))
             .route("/readyz", get(readiness))
             .nest(api::PREFIX, api::routes(&self))
             .merge(console::routes(&self))
@@ -123,8 +123,8 @@ async fn serve_connection(
     Ok(protocol.serve_connection(TokioIo::new(stream), service).await?)
 }
 
-async fn metrics(State(admin): State<Arc<Admin>>) -> Answer {
-    answer(StatusCode::OK, exposition::CONTENT_TYPE, admin.metrics().await)
+async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
+    respond(StatusCode::OK, exposition::CONTENT_TYPE, admin.metrics().await)
 }
 
 async fn drained(
@@ -132,7 +132,7 @@ async fn drained(
     Extension(peer): Extension<Peer>,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
-) -> Result<Answer, Failure> {
+) -> Result<Response, Failure> {
     // On the admin address, `/metrics` shows the same counts to everyone.
     let access = if peer.is_on_console_address {
         Operator::access_of(auth::admit(&admin, &headers, &peer).await?.as_ref())
@@ -141,13 +141,13 @@ async fn drained(
     };
 
     let (status, body) = admin.drained(&query.unwrap_or_default(), &access).await;
-    Ok(answer(status, JSON, body + "\n"))
+    Ok(respond(status, JSON, body + "\n"))
 }
 
-async fn readiness(State(admin): State<Arc<Admin>>) -> Answer {
+async fn readiness(State(admin): State<Arc<Admin>>) -> Response {
     if (admin.ready)().await {
-        answer(StatusCode::OK, TEXT, "Ok\n")
+        respond(StatusCode::OK, TEXT, "Ok\n")
     } else {
-        answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, "Not serving.\n")
+        respond(StatusCode::SERVICE_UNAVAILABLE, TEXT, "Not serving.\n")
     }
 }

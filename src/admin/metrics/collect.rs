@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     admin::{Admin, access::Visible, diagnosis::quotas::QuotaStatus},
-    broker::{self, MeasureValue},
+    broker::{self, MetricValue},
     connector::{Connector, ConnectorError},
     model::meter::HistogramView,
     telemetry::{
@@ -93,7 +93,7 @@ impl Admin {
                 one(text, &families::DURABILITY_REPLICAS, &[], f64::from(guarantee.replicas));
                 one(text, &families::DURABILITY_RISKS, &[], connector.resources.durability_risks().len() as f64);
             }
-            broker_measures(text, &connector.engine().measures());
+            broker_metrics(text, &connector.engine().metrics());
             // A broker that is away shows in `landline_ready`; the rest is still worth having.
             if let Err(error) = resources(text, connector).await {
                 tracing::debug!(%error, "topics and subscriptions are left out of the metrics");
@@ -235,19 +235,19 @@ fn quotas(text: &mut dyn Sink, statuses: &[QuotaStatus]) {
     write(&families::QUOTA_REFUSALS, |status| status.refusals);
 }
 
-fn broker_measures(text: &mut dyn Sink, measures: &[broker::Measure]) {
-    for measure in measures {
+fn broker_metrics(text: &mut dyn Sink, metrics: &[broker::Metric]) {
+    for measure in metrics {
         let name = format!("landline_broker_{}", measure.name);
         match &measure.value {
-            MeasureValue::Counter(value) => {
+            MetricValue::Counter(value) => {
                 text.head(&name, Kind::Counter, measure.about);
                 text.sample(&name, &[], *value as f64);
             }
-            MeasureValue::Gauge(value) => {
+            MetricValue::Gauge(value) => {
                 text.head(&name, Kind::Gauge, measure.about);
                 text.sample(&name, &[], *value);
             }
-            MeasureValue::Histogram(view) => {
+            MetricValue::Histogram(view) => {
                 text.head(&name, Kind::Histogram, measure.about);
                 text.histogram(&name, &[], view);
             }

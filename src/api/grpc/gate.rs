@@ -73,7 +73,7 @@ impl Gate {
     }
 
     fn is_open(&self) -> bool {
-        self.guard.mode() == Mode::Off && !self.guard.meter().is_on()
+        self.guard.mode() == Mode::Off && !self.guard.quotas().is_on()
     }
 
     /// Lets a request in. Hold the second part of the answer until the request has been carried out.
@@ -92,7 +92,7 @@ impl Gate {
     }
 
     async fn charge<T: Guarded>(&self, caller: &Caller, request: &T) -> Result<Creating, Status> {
-        if !self.guard.meter().is_on() {
+        if !self.guard.quotas().is_on() {
             return Ok(None);
         }
         let mut charged = None;
@@ -104,7 +104,7 @@ impl Gate {
 
         let cost = request.cost();
         let is_publish = matches!(cost, Cost::Publish(_));
-        let outcome = self.guard.meter().admit(project, cost).await;
+        let outcome = self.guard.quotas().admit(project, cost).await;
 
         let rejection = match outcome {
             Err(QuotaError::Failed(error)) => return Err(status_of(error)),
@@ -116,10 +116,10 @@ impl Gate {
                 None => access_status(AccessError::Exceeded(exceeded)),
             },
             Ok(creating) if !is_publish => return Ok(creating),
-            Ok(creating) => match self.guard.meter().check_storage(&resource, None) {
+            Ok(creating) => match self.guard.quotas().check_storage(&resource, None) {
                 Ok(()) => return Ok(creating),
                 Err(full) => {
-                    let mut text = self.guard.meter().describe_full(&full, project);
+                    let mut text = self.guard.quotas().describe_full(&full, project);
                     if full.project == project {
                         text = Box::pin(self.guard.explain_full(caller, text, Quota::StoredBytes, &resource)).await;
                     }

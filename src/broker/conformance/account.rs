@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::broker::{Filter, SeekTarget, Standing, conformance::Shorthand};
+use crate::broker::{DeliveryState, Filter, SeekTarget, conformance::Shorthand};
 
 /// An expiry is noticed this much late at most.
 const NOTICE_MS: u64 = 50;
@@ -161,7 +161,11 @@ impl Account {
             let request = PeekRequest { queue: self.queue.clone(), from, max_messages: 1000, max_bytes: u64::MAX };
             let page = rig.broker.peeked(request).await.unwrap();
             for peeked in page.messages.iter().filter(|peeked| removed.remove(&id(&peeked.message))) {
-                assert!(matches!(peeked.standing, Standing::Leased { .. }), "an acknowledged message is {:?}", peeked.standing);
+                assert!(
+                    matches!(peeked.standing, DeliveryState::Leased { .. }),
+                    "an acknowledged message is {:?}",
+                    peeked.standing
+                );
             }
             next = page.next;
         }

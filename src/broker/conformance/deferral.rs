@@ -6,8 +6,8 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::broker::{
-    Cutoff, Deferral, Demand, Leased, Listing, Outcome, PeekRequest, QueueConfig, QueueRef, Reach, SeekTarget, Session, Standing,
-    Target,
+    Cutoff, Deferral, DeliveryState, Demand, Leased, Listing, Outcome, PeekRequest, QueueConfig, QueueRef, Reach, SeekTarget,
+    Session, Target,
     conformance::{Shorthand, expect, lease_request, retry, text},
     next_session_id,
 };
@@ -70,7 +70,7 @@ pub async fn a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile(
     assert_eq!((stats.outstanding_messages, stats.delayed_messages), (0, 0));
     let request = PeekRequest { queue: queue.clone(), from: 0, max_messages: 1, max_bytes: 1 };
     let standing = rig.broker.peeked(request).await.unwrap().messages[0].standing;
-    assert_eq!(standing, Standing::Delayed { until_ms: rig.now_ms() + 72 * HOUR_MS });
+    assert_eq!(standing, DeliveryState::Delayed { until_ms: rig.now_ms() + 72 * HOUR_MS });
     assert_eq!(rig.texts(&other, 10).await, ["late", "soon", "now"]);
 
     for (after_ms, expected) in [(999, Some("now")), (1, Some("soon")), (72 * HOUR_MS - 1001, None), (1, Some("late"))] {

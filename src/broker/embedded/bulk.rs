@@ -160,7 +160,7 @@ impl Export for Exporter {
         let mut sequences = Vec::with_capacity(read.len());
         for (sequence, message) in read {
             let seal = EncodedMessage::sealed(&message).and_then(|(id, time_ms)| Some((id.parse().ok()?, time_ms)));
-            let (id, time_ms) = seal.ok_or_else(|| EngineError::Damaged("a stored message has no ID".into()))?;
+            let (id, time_ms) = seal.ok_or_else(|| EngineError::Corrupt("a stored message has no ID".into()))?;
             batch.push(id, time_ms, message)?;
             sequences.push(sequence);
         }
@@ -186,7 +186,7 @@ impl Importer {
             let op = op(self.shared.tick(&mut state), sequence);
             let placed = self.shared.log.append(AppendKind::Data, bodies.is_empty(), &encode(&op)?, bodies)?;
             // Not retried, because the record is in the log.
-            state.replay(op, &placed.bodies).map_err(|error| EngineError::Damaged(error.to_string()))?;
+            state.replay(op, &placed.bodies).map_err(|error| EngineError::Corrupt(error.to_string()))?;
             Ok(sequence)
         };
         let deadline = Instant::now() + 3 * BEHIND_PATIENCE;

@@ -55,7 +55,7 @@ impl Loaded {
 
 /// Reads a directory's checkpoint. Without one, the state is empty.
 pub(super) fn read(volume: &Volume, directory: &Path) -> Result<(State, Option<Loaded>), EngineError> {
-    let undecodable = |error| EngineError::Damaged(format!("the checkpoint in {}: {error}", directory.display()));
+    let undecodable = |error| EngineError::Corrupt(format!("the checkpoint in {}: {error}", directory.display()));
     let (mut state, loaded) = match checkpoint_file::read(volume, directory, FORMAT)? {
         Some(file) => {
             let (stored, keys) = StoredState::decode(file.format, &file.body).map_err(undecodable)?;

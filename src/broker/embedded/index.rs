@@ -186,7 +186,7 @@ impl Index {
         let Content::Logged([first, second]) = page.content else { return Ok(page.inline().cloned()) };
         let (volume, directory) = self.source.as_ref().ok_or_else(no_directory)?;
         let read = |location| match log::read_body(volume, directory, &self.stamps, location) {
-            Err(LogError::Damaged(_)) => Ok(None),
+            Err(LogError::Corrupt(_)) => Ok(None),
             other => other.map(|bytes| Some(Arc::<[u8]>::from(&bytes[..]))),
         };
         if let Some(bytes) = read(first)? {

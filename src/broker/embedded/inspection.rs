@@ -2,7 +2,7 @@
 
 use super::Shared;
 use crate::broker::{
-    EngineError, Measure, MeasureValue, PeekRequest, QueueRef, QueueStats,
+    EngineError, Metric, MetricValue, PeekRequest, QueueRef, QueueStats,
     queue::{Effects, Need, Queue, Seen},
 };
 
@@ -47,7 +47,7 @@ impl Shared {
     }
 }
 
-pub(super) fn measures(shared: &Shared) -> Vec<Measure> {
+pub(super) fn metrics(shared: &Shared) -> Vec<Metric> {
     let log = &shared.log;
     let (backlog, delivery, limited) = {
         let state = shared.state.lock();
@@ -58,8 +58,8 @@ pub(super) fn measures(shared: &Shared) -> Vec<Measure> {
         )
     };
     let (usage, keys) = (log.usage(), shared.state.lock().keys.count() * super::keys::KEY_BYTES);
-    let gauge = |name, about, value: f64| Measure { name, about, value: MeasureValue::Gauge(value) };
-    let mut measures = vec![
+    let gauge = |name, about, value: f64| Metric { name, about, value: MetricValue::Gauge(value) };
+    let mut metrics = vec![
         gauge("log_bytes", "Disk space used by the log, including preallocated segments", usage.bytes as f64),
         gauge("log_segments", "Segments of the log that hold records", usage.segments as f64),
         gauge("log_pending_bytes", "Bytes appended to the log and not yet written", usage.pending_bytes as f64),
@@ -70,14 +70,14 @@ pub(super) fn measures(shared: &Shared) -> Vec<Measure> {
         gauge("throttled_subscriptions", "Subscriptions that get no new messages until earlier ones are acked", limited as f64),
     ];
     let about = "Bytes appended since the log was created";
-    measures.push(Measure { name: "log_appended_bytes_total", about, value: MeasureValue::Counter(log.position()) });
+    metrics.push(Metric { name: "log_appended_bytes_total", about, value: MetricValue::Counter(log.position()) });
     let (about, value) = ("Corrupt records and files found in the data directory", log.volume().corrupt_records());
-    measures.push(Measure { name: "corrupt_records_total", about, value: MeasureValue::Counter(value) });
-    measures.extend(log.free_bytes().map(|bytes| gauge("free_bytes", "Free space on the file system", bytes as f64)));
-    measures.extend(log.syncs().map(|view| Measure {
+    metrics.push(Metric { name: "corrupt_records_total", about, value: MetricValue::Counter(value) });
+    metrics.extend(log.free_bytes().map(|bytes| gauge("free_bytes", "Free space on the file system", bytes as f64)));
+    metrics.extend(log.syncs().map(|view| Metric {
         name: "sync_duration_seconds",
         about: "Duration of log syncs",
-        value: MeasureValue::Histogram(view),
+        value: MetricValue::Histogram(view),
     }));
-    measures
+    metrics
 }

@@ -47,7 +47,7 @@ impl Recorded {
 
 /// Decodes the header of a record.
 pub fn decode_record(header: &[u8]) -> Result<(Op, Option<Recorded>), LogError> {
-    let unreadable = |error| LogError::Damaged(format!("unreadable record: {error}"));
+    let unreadable = |error| LogError::Corrupt(format!("unreadable record: {error}"));
     let (mut op, mut rest) = postcard::take_from_bytes(header).map_err(unreadable)?;
     if let Op::Append { recipients, .. } = &mut op
         && let Ok((super::op::RECIPIENTS_FORMAT, encoded)) = postcard::take_from_bytes(rest)

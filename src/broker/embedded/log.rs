@@ -109,7 +109,7 @@ impl Log {
     /// prevent the start: [`read_each`](Self::read_each) reports it.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] when something that was durable can't be read back, files are missing or of a newer format;
+    /// [`LogError::Corrupt`] when something that was durable can't be read back, files are missing or of a newer format;
     /// [`LogError::Unavailable`] when the directory can't be used, an option is out of range or another process has the log;
     /// whatever `visit` answers.
     pub(crate) fn open_on(
@@ -210,7 +210,7 @@ impl Log {
     /// Reads bodies, neighbours at once. Those of one call may share a buffer: copy what is kept long.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] naming file and offset, also when the segment was trimmed; [`LogError::Unavailable`] for what
+    /// [`LogError::Corrupt`] naming file and offset, also when the segment was trimmed; [`LogError::Unavailable`] for what
     /// could not be written.
     #[cfg(test)]
     pub async fn read(&self, locations: &[Location]) -> Result<Vec<Bytes>, LogError> {

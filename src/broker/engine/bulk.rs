@@ -92,7 +92,7 @@ impl Batch {
     /// Adds a message in its wire encoding.
     pub fn push(&mut self, id: u64, published_ms: u64, wire: bytes::Bytes) -> Result<(), EngineError> {
         let message =
-            EncodedMessage::scan_stored(wire).map_err(|error| EngineError::Damaged(format!("message {id}: {error}")))?;
+            EncodedMessage::scan_stored(wire).map_err(|error| EngineError::Corrupt(format!("message {id}: {error}")))?;
         self.messages.push(message);
         self.ids.push(id);
         self.published_ms.push(published_ms);

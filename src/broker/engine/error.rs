@@ -23,7 +23,7 @@ pub enum EngineError {
     Stale,
     /// Stored data is corrupt.
     #[error("stored data damaged: {0}")]
-    Damaged(String),
+    Corrupt(String),
     /// Stored data is intact, but in a format that a later release wrote.
     #[error("unsupported version: {0}")]
     UnsupportedVersion(String),
@@ -32,14 +32,14 @@ pub enum EngineError {
 impl EngineError {
     /// Occurs in the text of [`Full`](Self::Full) if a publish is too large once it is copied to each subscription.
     pub(crate) const FAN_OUT_CAUSE: &str = "the copies for the topic's subscriptions";
-    /// The embedded log's error has no variant for an unsupported version, and starts the text of `Damaged` with this instead.
+    /// The embedded log's error has no variant for an unsupported version, and starts the text of `Corrupt` with this instead.
     pub(crate) const UNSUPPORTED_VERSION: &str = "unsupported version: ";
 
-    /// Converts the text of that error's `Damaged`.
+    /// Converts the text of that error's `Corrupt`.
     pub(crate) fn unreadable(text: String) -> Self {
         match text.strip_prefix(Self::UNSUPPORTED_VERSION) {
             Some(detail) => Self::UnsupportedVersion(detail.to_owned()),
-            None => Self::Damaged(text),
+            None => Self::Corrupt(text),
         }
     }
 }

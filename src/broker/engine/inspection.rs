@@ -19,7 +19,7 @@ pub struct PeekRequest {
 
 /// Where an unacknowledged message is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum DeliveryState {
     /// Anybody may get it.
     Waiting,
     /// It waits for its turn in its ordering key.
@@ -37,7 +37,7 @@ pub enum Standing {
 pub struct Peeked {
     /// Its place.
     pub sequence: u64,
-    pub standing: Standing,
+    pub standing: DeliveryState,
     /// Deliveries that failed.
     pub failures: u32,
     /// The stored encoding of the message, id and publish time included.
@@ -131,17 +131,17 @@ impl ScheduleStats {
 
 /// Something an engine tells of itself, for operators.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Measure {
+pub struct Metric {
     /// The metric's name without the prefix `landline_broker_`. A counter's ends in `_total`, others in their unit.
     pub name: &'static str,
     /// One sentence without its full stop.
     pub about: &'static str,
-    pub value: MeasureValue,
+    pub value: MetricValue,
 }
 
 /// A measure's kind and value.
 #[derive(Debug, Clone, PartialEq)]
-pub enum MeasureValue {
+pub enum MetricValue {
     /// Only grows, from 0 at the start of the process.
     Counter(u64),
     Gauge(f64),

@@ -92,7 +92,7 @@ impl From<tokio_postgres::Error> for EngineError {
         let text = format!("PostgreSQL: {}", describe(&error));
         match error.code() {
             Some(&SqlState::DISK_FULL) => Self::Full(text),
-            Some(&SqlState::DATA_CORRUPTED | &SqlState::INDEX_CORRUPTED) => Self::Damaged(text),
+            Some(&SqlState::DATA_CORRUPTED | &SqlState::INDEX_CORRUPTED) => Self::Corrupt(text),
             _ => Self::Unavailable(text),
         }
     }

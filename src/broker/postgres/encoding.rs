@@ -38,7 +38,7 @@ pub fn is_format_3(bytes: &[u8]) -> bool {
 }
 
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EngineError> {
-    let corrupt = || EngineError::Damaged("a value stored in PostgreSQL cannot be decoded".into());
+    let corrupt = || EngineError::Corrupt("a value stored in PostgreSQL cannot be decoded".into());
     match bytes {
         [FORMAT | FORMAT_2 | FORMAT_3, rest @ ..] => postcard::from_bytes(rest).map_err(|_| corrupt()),
         [] | [0, ..] => Err(corrupt()),

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, EngineError, Event, Guarantee, Kind, Measure, MeasureValue,
+        Append, EngineError, Event, Guarantee, Kind, Metric, MetricValue,
         common::{batcher::Batcher, matches::Matches, outages::Outages},
         engine::deduplication::{Deduplicated, Keys},
     },
@@ -170,9 +170,9 @@ impl Node {
         self.emit(Event::RecordChanged { kind, name });
     }
 
-    pub fn measures(&self) -> Vec<Measure> {
-        let counter = |name, about, count: &AtomicU64| Measure { name, about, value: MeasureValue::Counter(count.load(Relaxed)) };
-        let gauge = |name, about, value: u64| Measure { name, about, value: MeasureValue::Gauge(value as f64) };
+    pub fn metrics(&self) -> Vec<Metric> {
+        let counter = |name, about, count: &AtomicU64| Metric { name, about, value: MetricValue::Counter(count.load(Relaxed)) };
+        let gauge = |name, about, value: u64| Metric { name, about, value: MetricValue::Gauge(value as f64) };
         let Self { counters, usage, database, .. } = self;
         vec![
             counter("postgres_queries_total", "Statements sent to PostgreSQL", &database.server.queries),
@@ -195,10 +195,10 @@ impl Node {
                 usage.pinned_bytes.load(Relaxed),
             ),
             gauge("postgres_snapshot_age_transactions", "Age of the oldest open snapshot", usage.horizon_age.load(Relaxed)),
-            Measure {
+            Metric {
                 name: "postgres_commit_duration_seconds",
                 about: "Duration of a write, including its commit",
-                value: MeasureValue::Histogram(counters.commit_time.view()),
+                value: MetricValue::Histogram(counters.commit_time.view()),
             },
             gauge("postgres_max_size_bytes", "Size at which publishes are rejected; 0 for none", usage.limit.unwrap_or(0)),
             gauge(

@@ -22,7 +22,7 @@ pub(super) use self::overflow::Overflow;
 use self::{overflow::Totals, sleeping::Sleeping};
 use super::{Effects, Lease, Pick, Place, Queue, SeqSet, bits::block_of};
 use crate::broker::queue::topic_log::TopicLog;
-use crate::broker::{LeaseToken, Outcome, Standing};
+use crate::broker::{DeliveryState, LeaseToken, Outcome};
 
 /// The session number of a key that belongs to nobody.
 pub(super) const NOBODY: u64 = 0;
@@ -145,13 +145,13 @@ impl Keys {
     }
 
     /// The state of a message of the key that is waiting to be delivered.
-    pub(super) fn standing(&self, key: u64, sequence: u64) -> Standing {
+    pub(super) fn standing(&self, key: u64, sequence: u64) -> DeliveryState {
         match self.keys.get(&key).or(self.sleeping.get(key).as_ref()) {
-            None => Standing::Waiting,
-            Some(state) if state.first() != Some(sequence) => Standing::InLine,
-            Some(state) if state.blocked_until_ms > 0 => Standing::Delayed { until_ms: state.blocked_until_ms },
-            Some(state) if state.out.front().is_some_and(|first| *first < sequence) => Standing::InLine,
-            Some(_) => Standing::Waiting,
+            None => DeliveryState::Waiting,
+            Some(state) if state.first() != Some(sequence) => DeliveryState::InLine,
+            Some(state) if state.blocked_until_ms > 0 => DeliveryState::Delayed { until_ms: state.blocked_until_ms },
+            Some(state) if state.out.front().is_some_and(|first| *first < sequence) => DeliveryState::InLine,
+            Some(_) => DeliveryState::Waiting,
         }
     }
 

@@ -1,13 +1,13 @@
 //! Looking at a queue's messages without touching them.
 
 use super::{Location, Place, Queue, bits::block_of, topic_log::TopicLog};
-use crate::broker::Standing;
+use crate::broker::DeliveryState;
 
 /// A message as it lies in its queue.
 #[derive(Debug, Clone, Copy)]
 pub struct Seen {
     pub sequence: u64,
-    pub standing: Standing,
+    pub standing: DeliveryState,
     /// Deliveries that failed.
     pub failures: u32,
     pub location: Location,
@@ -32,13 +32,13 @@ impl Queue {
         (seen, None)
     }
 
-    fn standing(&self, sequence: u64, place: Option<Place>, topic: &TopicLog) -> Standing {
+    fn standing(&self, sequence: u64, place: Option<Place>, topic: &TopicLog) -> DeliveryState {
         if let Some(slot) = self.slot(sequence) {
-            return Standing::Leased { deadline_at_ms: self.leases.get(slot).deadline_at_ms };
+            return DeliveryState::Leased { deadline_at_ms: self.leases.get(slot).deadline_at_ms };
         }
         match place.or_else(|| self.schedule.wake_ms(sequence).map(Place::Delayed)) {
-            Some(Place::Delayed(until_ms)) => Standing::Delayed { until_ms },
-            Some(Place::Dead) => Standing::Dead,
+            Some(Place::Delayed(until_ms)) => DeliveryState::Delayed { until_ms },
+            Some(Place::Dead) => DeliveryState::Dead,
             _ => {
                 let key = self.key_of(sequence, topic);
                 self.keys.standing(key, self.position_in_key(key, sequence, topic))
@@ -47,7 +47,7 @@ impl Queue {
     }
 
     /// The state that a message with this ordering key would have if it were appended now.
-    pub fn standing_of_next(&self, key: u64) -> Standing {
+    pub fn standing_of_next(&self, key: u64) -> DeliveryState {
         self.keys.standing(key, u64::MAX)
     }
 }

@@ -19,7 +19,7 @@ use crate::broker::{
 };
 
 fn unexpected() -> EngineError {
-    EngineError::Damaged("unexpected response from Redis during a backup or restore".into())
+    EngineError::Corrupt("unexpected response from Redis during a backup or restore".into())
 }
 
 fn info_field<'i>(info: &'i str, name: &str) -> Option<&'i str> {

@@ -47,9 +47,9 @@ impl Entry {
     /// Reads a row of `XRANGE`; answers its id too.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`].
+    /// [`EngineError::Corrupt`].
     pub fn read(row: &Value, of_queue: bool) -> Result<(String, Self), EngineError> {
-        let unknown = || EngineError::Damaged("an index has a malformed entry".into());
+        let unknown = || EngineError::Corrupt("an index has a malformed entry".into());
         let Value::Array(parts) = row else { return Err(unknown()) };
         let [Value::BulkString(id), Value::Array(fields)] = parts.as_slice() else { return Err(unknown()) };
         let [_, Value::BulkString(description)] = fields.as_slice() else { return Err(unknown()) };
@@ -140,9 +140,9 @@ impl Chunk {
     /// Takes a payload apart.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`].
+    /// [`EngineError::Corrupt`].
     pub fn read(entry: &Entry, payload: Bytes) -> Result<Self, EngineError> {
-        let broken = || EngineError::Damaged(format!("chunk {:016x} has an inconsistent payload", entry.payload));
+        let broken = || EngineError::Corrupt(format!("chunk {:016x} has an inconsistent payload", entry.payload));
         let count = usize::from(entry.count);
         let data = count * if entry.has_gaps() { 6 } else { 4 };
         let (mut messages, mut start) = (Vec::with_capacity(count), data);

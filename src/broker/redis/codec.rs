@@ -23,12 +23,12 @@ pub const FLAG_GIVEN: u8 = 64;
 pub struct Reader<'a>(pub &'a [u8]);
 
 fn damaged() -> EngineError {
-    EngineError::Damaged("a response from the function library is too short".into())
+    EngineError::Corrupt("a response from the function library is too short".into())
 }
 
 /// The error for a key whose contents cannot be decoded.
 pub fn foreign_data(key: &str) -> EngineError {
-    EngineError::Damaged(format!("Redis key {key} holds data that Landline did not write"))
+    EngineError::Corrupt(format!("Redis key {key} holds data that Landline did not write"))
 }
 
 impl<'a> Reader<'a> {
@@ -298,9 +298,9 @@ impl Stored {
     /// the bytes from `from` on.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] when the tables don't fit the data.
+    /// [`EngineError::Corrupt`] when the tables don't fit the data.
     pub fn seal(&self, header: &[u8], data: &[u8], set: &Set) -> Result<Vec<Bytes>, EngineError> {
-        let broken = || EngineError::Damaged(format!("chunk {:016x} has an inconsistent payload", self.payload));
+        let broken = || EngineError::Corrupt(format!("chunk {:016x} has an inconsistent payload", self.payload));
         let end_of = |index: usize| -> Result<usize, EngineError> {
             let bytes = header.get(index * 4..index * 4 + 4).ok_or_else(broken)?;
             Ok(u32::from_le_bytes(bytes.try_into().map_err(|_| broken())?) as usize)
@@ -325,7 +325,7 @@ impl Stored {
     /// # Errors
     /// As [`seal`](Self::seal).
     pub fn seal_picked(&self, ends: &[u8], data: &[u8], set: &Set) -> Result<Vec<Bytes>, EngineError> {
-        let broken = || EngineError::Damaged(format!("chunk {:016x} has an inconsistent payload", self.payload));
+        let broken = || EngineError::Corrupt(format!("chunk {:016x} has an inconsistent payload", self.payload));
         let (mut ends, mut start) = (Reader(ends), 0);
         self.seal_each(set, data.len(), |index, out| {
             let end = ends.u32()? as usize;

@@ -46,7 +46,7 @@ use super::{
     slots::{SlotMap, slot_of},
 };
 use crate::{
-    broker::{EngineError, Guarantee, Measure, MeasureValue},
+    broker::{EngineError, Guarantee, Metric, MetricValue},
     model::meter::{Histogram, add},
     util::retry::Throttle,
 };
@@ -114,7 +114,7 @@ impl Shards {
     /// once.
     ///
     /// # Errors
-    /// [`EngineError::Unavailable`] when a server is rejected or that of the catalog is unreachable; [`EngineError::Damaged`]
+    /// [`EngineError::Unavailable`] when a server is rejected or that of the catalog is unreachable; [`EngineError::Corrupt`]
     /// when one holds newer data.
     pub async fn open(
         address: Address,
@@ -299,19 +299,19 @@ impl Shards {
     }
 
     /// What the connections of this node are and did, for operators.
-    pub fn measures(&self) -> Vec<Measure> {
+    pub fn metrics(&self) -> Vec<Metric> {
         let open: usize = self.connected().iter().map(|(link, _)| 1 + usize::from(link.replicas.is_connected())).sum();
-        let counter = |counter: &AtomicU64| MeasureValue::Counter(counter.load(Ordering::Relaxed));
-        let (took, failed) = (MeasureValue::Histogram(self.traffic.took.view()), counter(&self.traffic.failed));
-        let stale = MeasureValue::Gauge(self.sentinel_membership.lock().stale as f64);
+        let counter = |counter: &AtomicU64| MetricValue::Counter(counter.load(Ordering::Relaxed));
+        let (took, failed) = (MetricValue::Histogram(self.traffic.took.view()), counter(&self.traffic.failed));
+        let stale = MetricValue::Gauge(self.sentinel_membership.lock().stale as f64);
         [
-            ("connections", "Open connections to Redis", MeasureValue::Gauge(open as f64)),
+            ("connections", "Open connections to Redis", MetricValue::Gauge(open as f64)),
             ("connects_total", "Connections opened to Redis, including the initial ones", counter(&self.traffic.connects)),
             ("request_failures_total", "Redis requests that were not sent or whose response was lost", failed),
             ("request_duration_seconds", "Latency of Redis requests", took),
             ("stale_sentinels", "Unreachable Sentinels that the others still count towards a majority", stale),
         ]
-        .map(|(name, about, value)| Measure { name, about, value })
+        .map(|(name, about, value)| Metric { name, about, value })
         .into()
     }
 

@@ -170,7 +170,7 @@ impl Publishing {
 
     fn whole_chunk(&self, messages: &[EncodedMessage]) -> Result<Part, EngineError> {
         let id = self.executor.identity.payload_id();
-        encode_chunk(id, messages, &[]).ok_or_else(|| EngineError::Damaged("an empty publish".into()))
+        encode_chunk(id, messages, &[]).ok_or_else(|| EngineError::Corrupt("an empty publish".into()))
     }
 
     pub fn forget_idle_topics(&self) {
@@ -180,7 +180,7 @@ impl Publishing {
 
 /// The result of a publish without duplicate detection.
 fn all_ids(append: &Append, stored: Result<Receipt, Duplicates>) -> Result<Deduplicated, EngineError> {
-    let receipt = stored.map_err(|_| EngineError::Damaged("unexpected response to a publish".into()))?;
+    let receipt = stored.map_err(|_| EngineError::Corrupt("unexpected response to a publish".into()))?;
     let message_ids = (receipt.first_id..).take(append.messages.len()).collect();
     Ok(Appended { message_ids, publish_time_ms: receipt.publish_ms }.into())
 }

@@ -39,7 +39,7 @@ pub struct RedisStream {
 }
 
 fn decode<T: FromRedisValue>(value: Value) -> Result<T, EngineError> {
-    from_redis_value(value).map_err(|_| EngineError::Damaged("unexpected response to a stream command".into()))
+    from_redis_value(value).map_err(|_| EngineError::Corrupt("unexpected response to a stream command".into()))
 }
 
 impl RedisStream {

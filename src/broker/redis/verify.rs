@@ -71,7 +71,7 @@ pub async fn check_keys(node: &Node, mode: Mode) -> Result<Verification, EngineE
 fn record(report: &mut Verification, key: &str, checked: Result<(), EngineError>) -> Result<(), EngineError> {
     match checked {
         Err(EngineError::Stale) => report.busy.push(key.to_owned()),
-        Err(EngineError::Damaged(reason)) => report.problems.push((key.to_owned(), Problem::Corrupt(reason))),
+        Err(EngineError::Corrupt(reason)) => report.problems.push((key.to_owned(), Problem::Corrupt(reason))),
         other => return other,
     }
     Ok(())

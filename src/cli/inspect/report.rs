@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use serde_json::Value;
 
 use crate::{
-    broker::{Engine, EngineError, Kind, PeekRequest, Standing, engine::room::Room},
+    broker::{DeliveryState, Engine, EngineError, Kind, PeekRequest, engine::room::Room},
     cli::admin_client::{AdminClient, AdminEndpoint, escape},
     connector::{catalog::queue_ref, operations::backlog::Schedule, record},
     model::{EncodedMessage, Subscription},
@@ -63,7 +63,7 @@ fn row(label: &str, value: impl std::fmt::Display) -> String {
 async fn from_broker(broker: &dyn Engine, name: &str) -> Result<String, EngineError> {
     let found = broker.get(Kind::Subscription, name).await?.ok_or(EngineError::Gone)?;
     let subscription: Subscription =
-        record::deserialize(&found).map_err(|error| EngineError::Damaged(error.internal().unwrap_or_default().to_owned()))?;
+        record::deserialize(&found).map_err(|error| EngineError::Corrupt(error.internal().unwrap_or_default().to_owned()))?;
     let queue = queue_ref(&subscription);
     let (stats, now_ms) = (broker.stats(&queue).await?, broker.now_ms());
     let oldest = stats.oldest_unacked_ms.map(|ms| format!("published {} s ago", now_ms.saturating_sub(ms) / 1000));
@@ -84,11 +84,13 @@ async fn from_broker(broker: &dyn Engine, name: &str) -> Result<String, EngineEr
         let due_ms = message.and_then(|message| schedule.due_ms(&message, publish_time_ms, peeked.standing, peeked.failures));
         let state = match peeked.standing {
             _ if due_ms.is_some() => format!("scheduled, {} s left", (due_ms.unwrap_or(now_ms) - now_ms) / 1000),
-            Standing::Waiting => "available".to_owned(),
-            Standing::InLine => "queued behind its ordering key".to_owned(),
-            Standing::Delayed { until_ms } => format!("in backoff, {} s left", until_ms.saturating_sub(now_ms) / 1000),
-            Standing::Leased { deadline_at_ms } => format!("in flight, {} s left", deadline_at_ms.saturating_sub(now_ms) / 1000),
-            Standing::Dead => "waiting for the dead-letter topic".to_owned(),
+            DeliveryState::Waiting => "available".to_owned(),
+            DeliveryState::InLine => "queued behind its ordering key".to_owned(),
+            DeliveryState::Delayed { until_ms } => format!("in backoff, {} s left", until_ms.saturating_sub(now_ms) / 1000),
+            DeliveryState::Leased { deadline_at_ms } => {
+                format!("in flight, {} s left", deadline_at_ms.saturating_sub(now_ms) / 1000)
+            }
+            DeliveryState::Dead => "waiting for the dead-letter topic".to_owned(),
         };
         rows.push(row(&format!("message {id}"), format!("{state}; {} failed attempts", peeked.failures)));
     }

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::{Delivery, read_ahead::MAX_DUE, subscription_state::Channel};
+use super::{Delivery, read_ahead::MAX_DUE, subscription_state::SubscriptionState};
 use crate::{
     broker::{EngineError, Listing, QueueStats},
     connector::{
@@ -103,10 +103,10 @@ impl Delivery {
     }
 
     async fn delayed_backlog(self: &Arc<Self>, entry: &SubscriptionEntry, stats: QueueStats) -> Result<Backlog, EngineError> {
-        let channel = self.channel(&entry.queue);
-        let kept = || channel.censuses.kept.lock().clone().filter(|kept| kept.resembles(entry, &stats));
+        let state = self.state(&entry.queue);
+        let kept = || state.censuses.kept.lock().clone().filter(|kept| kept.resembles(entry, &stats));
         let counting = async {
-            let running = channel.censuses.running.clone().lock_owned().await;
+            let running = state.censuses.running.clone().lock_owned().await;
             if let Some(kept) = kept().filter(|kept| Instant::now() < kept.until) {
                 return Some(kept.backlog);
             }
@@ -125,14 +125,14 @@ impl Delivery {
         let counted = timeout(CENSUS_TIMEOUT, counting).await.ok().flatten();
         match counted.or_else(|| kept().map(|kept| kept.backlog)) {
             Some(backlog) => Ok(backlog),
-            None => self.estimate_backlog(&channel).await,
+            None => self.estimate_backlog(&state).await,
         }
     }
 
     /// Takes every message that is not deferred for due. The age is that of the last census, or else an upper bound.
-    async fn estimate_backlog(&self, channel: &Channel) -> Result<Backlog, EngineError> {
-        let engine = self.broker.schedule_stats(&channel.queue, Listing::Nothing).await?;
-        let counted_ms = channel.censuses.kept.lock().as_ref().and_then(|kept| kept.backlog.stats.oldest_unacked_ms);
+    async fn estimate_backlog(&self, state: &SubscriptionState) -> Result<Backlog, EngineError> {
+        let engine = self.broker.schedule_stats(&state.queue, Listing::Nothing).await?;
+        let counted_ms = state.censuses.kept.lock().as_ref().and_then(|kept| kept.backlog.stats.oldest_unacked_ms);
         let oldest_ms = counted_ms.max(engine.stats.oldest_unacked_ms);
 
         let mut backlog = Backlog::of(&Counts::of(engine));
@@ -143,16 +143,16 @@ impl Delivery {
     /// Takes a census. It first defers the scheduled messages that it can reach, so that later ones need not read them.
     pub(in crate::connector) async fn count_backlog(&self, entry: &SubscriptionEntry) -> Result<Backlog, ConnectorError> {
         let Some(timetable) = &entry.timetable else { return Ok(self.broker.stats(&entry.queue).await?.into()) };
-        let channel = self.channel(&entry.queue);
+        let state = self.state(&entry.queue);
         // The latest time could make a stuck message look recent.
         let census =
-            Census { broker: self.broker.as_ref(), entry, timetable, memory: &channel.memory, pick_ms: |due| due.earliest_ms };
+            Census { broker: self.broker.as_ref(), entry, timetable, memory: &state.memory, pick_ms: |due| due.earliest_ms };
         let can_defer = |counts: &Counts| counts.deferrable > 0 && counts.due < MAX_DUE as u64;
 
         let mut started = Instant::now();
         let mut counts = census.take(can_defer).await?;
         if can_defer(&counts) {
-            self.read_to_backlog(&channel, entry).await?;
+            self.read_to_backlog(&state, entry).await?;
             started = Instant::now();
             counts = census.take(|_| false).await?;
         }
@@ -160,7 +160,7 @@ impl Delivery {
         let backlog = Backlog::of(&counts);
         let elapsed = started.elapsed();
         let reuse = if counts.read_bytes > LARGE_BYTES { elapsed * REUSE_FACTOR } else { Duration::ZERO };
-        *channel.censuses.kept.lock() = (!reuse.is_zero() || elapsed > CENSUS_TIMEOUT).then(|| Kept {
+        *state.censuses.kept.lock() = (!reuse.is_zero() || elapsed > CENSUS_TIMEOUT).then(|| Kept {
             backlog: backlog.clone(),
             record_version: entry.version,
             total: counts.engine.stats.undelivered_messages,

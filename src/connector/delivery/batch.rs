@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{
     decided::{Decided, Verdicts},
     profile::Profile,
-    subscription_state::Channel,
+    subscription_state::SubscriptionState,
 };
 use crate::{
     broker::{Backoff, DeadLetter, DeadlineChange, Deferral, Leased},
@@ -40,7 +40,7 @@ enum Hold {
 
 /// Leased messages that their recipient does not have yet. Dropping the batch releases them and their memory.
 pub(crate) struct LeaseBatch {
-    channel: Arc<Channel>,
+    state: Arc<SubscriptionState>,
     pub(super) profile: &'static Profile,
     hold: Hold,
     /// The session that leased the messages, or 0.
@@ -50,14 +50,19 @@ pub(crate) struct LeaseBatch {
 }
 
 impl LeaseBatch {
-    pub(super) fn new(channel: &Arc<Channel>, profile: &'static Profile, messages: Vec<Leased>, permit: Option<Permit>) -> Self {
-        let permit = permit.unwrap_or_else(|| channel.memory.permit());
-        Self { channel: channel.clone(), profile, hold: Hold::Lease, session: 0, messages, permit }
+    pub(super) fn new(
+        state: &Arc<SubscriptionState>,
+        profile: &'static Profile,
+        messages: Vec<Leased>,
+        permit: Option<Permit>,
+    ) -> Self {
+        let permit = permit.unwrap_or_else(|| state.memory.permit());
+        Self { state: state.clone(), profile, hold: Hold::Lease, session: 0, messages, permit }
     }
 
     /// Dead letters that the broker holds for this node until `deadline_at_ms`.
     pub(super) fn of_dead_letters(
-        channel: &Arc<Channel>,
+        state: &Arc<SubscriptionState>,
         profile: &'static Profile,
         letters: Vec<DeadLetter>,
         deadline_at_ms: u64,
@@ -65,7 +70,7 @@ impl LeaseBatch {
     ) -> Self {
         let leased =
             |DeadLetter { token, attempts, message }| Leased { token, deadline_at_ms, delivery_attempt: attempts, message };
-        let mut batch = Self::new(channel, profile, letters.into_iter().map(leased).collect(), permit);
+        let mut batch = Self::new(state, profile, letters.into_iter().map(leased).collect(), permit);
         batch.hold = Hold::DeadLetter;
         batch
     }
@@ -100,7 +105,7 @@ impl LeaseBatch {
 
     /// Moves the messages from index `at` on into a batch of their own.
     pub fn split_off(&mut self, at: usize) -> Self {
-        let mut rest = Self::new(&self.channel, self.profile, self.messages.split_off(at), None);
+        let mut rest = Self::new(&self.state, self.profile, self.messages.split_off(at), None);
         rest.hold = self.hold;
         rest.session = self.session;
         rest.permit = self.permit.split(rest.cost());
@@ -115,7 +120,7 @@ impl LeaseBatch {
 
     /// Counts the messages as sent, and moves their contents and memory to the caller. The leases stay in the batch.
     pub fn send(&mut self) -> (Vec<Leased>, Permit) {
-        self.channel.count_sent(self.profile, self.messages.len(), self.bytes());
+        self.state.count_sent(self.profile, self.messages.len(), self.bytes());
         let unload = |leased: &mut Leased| Leased { message: std::mem::take(&mut leased.message), ..*leased };
         (self.messages.iter_mut().map(unload).collect(), self.permit.split(usize::MAX))
     }
@@ -152,7 +157,7 @@ impl LeaseBatch {
         });
         let cost = self.cost();
         self.permit.resize(cost.min(self.permit.size()));
-        Decided { channel: self.channel.clone(), verdicts: decided }
+        Decided { state: self.state.clone(), verdicts: decided }
     }
 }
 

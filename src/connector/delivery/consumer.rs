@@ -16,7 +16,7 @@ use super::{
     batch::{LeaseBatch, Verdict},
     profile::{BUFFERED_BYTES, ConsumerRole, Profile, Recipient},
     read_ahead::should_read_ahead,
-    subscription_state::Channel,
+    subscription_state::SubscriptionState,
 };
 use crate::{
     broker::{
@@ -77,7 +77,7 @@ enum Wait {
 
 /// A broker session, which is offered messages until it is dropped.
 pub(crate) struct Consumer {
-    channel: Arc<Channel>,
+    state: Arc<SubscriptionState>,
     profile: &'static Profile,
     session: Arc<Session>,
     pub mode: LeaseMode,
@@ -103,21 +103,21 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    pub fn new(channel: &Arc<Channel>, profile: &'static Profile) -> Self {
-        Self::with_session_id(channel, profile, next_session_id())
+    pub fn new(state: &Arc<SubscriptionState>, profile: &'static Profile) -> Self {
+        Self::with_session_id(state, profile, next_session_id())
     }
 
     /// A consumer whose messages the node itself processes, so that they get no grace after an outage.
-    pub fn of_node(channel: &Arc<Channel>, profile: &'static Profile) -> Self {
-        Self::with_session_id(channel, profile, next_node_session_id())
+    pub fn of_node(state: &Arc<SubscriptionState>, profile: &'static Profile) -> Self {
+        Self::with_session_id(state, profile, next_node_session_id())
     }
 
-    pub(super) fn with_session_id(channel: &Arc<Channel>, profile: &'static Profile, id: u64) -> Self {
+    pub(super) fn with_session_id(state: &Arc<SubscriptionState>, profile: &'static Profile, id: u64) -> Self {
         let session = Session::new(id);
-        channel.broker.attach(&channel.queue, &session);
-        channel.usage.open_session();
+        state.broker.attach(&state.queue, &session);
+        state.usage.open_session();
         Self {
-            channel: channel.clone(),
+            state: state.clone(),
             profile,
             session,
             mode: LeaseMode::Polling,
@@ -156,7 +156,7 @@ impl Consumer {
 
         if matches!(found, Found::Screened) && should_read_ahead(deferred_before, self.deferred) {
             // Boxed, because it is rare and would enlarge the future of every consumer.
-            Box::pin(delivery.read_ahead(&self.channel, entry)).await?;
+            Box::pin(delivery.read_ahead(&self.state, entry)).await?;
         }
         Ok(found)
     }
@@ -170,14 +170,14 @@ impl Consumer {
     ) -> Result<Found, ConnectorError> {
         self.is_ordered = entry.subscription.enable_message_ordering;
         if self.is_ordered {
-            self.channel.write_pending(self.session.id).await?;
+            self.state.write_pending(self.session.id).await?;
         }
 
         let Some((permit, messages, bytes)) = self.reserve(entry, wanted) else { return Ok(Found::Nothing) };
         let demand = self.demand(entry, Wanted { messages, bytes, ..wanted });
         let held_nothing = self.session.outstanding_messages() == 0;
         let room = Room::new(permit, self.profile.cost, Duration::ZERO);
-        let Fetched { value: leased, memory } = match self.channel.broker.lease(demand, room).await {
+        let Fetched { value: leased, memory } = match self.state.broker.lease(demand, room).await {
             Ok(fetched) => fetched,
             Err(EngineError::Stale) => return delivery.resources.outdated(entry).await.map(|()| Found::Changed),
             Err(EngineError::Gone) => {
@@ -188,7 +188,7 @@ impl Consumer {
         };
 
         let unread = memory.as_ref().err().map(|shortfall| shortfall.bytes);
-        let mut batch = LeaseBatch::new(&self.channel, self.profile, leased, memory.ok().flatten());
+        let mut batch = LeaseBatch::new(&self.state, self.profile, leased, memory.ok().flatten());
         batch.session = self.session.id;
         let leased = batch.messages.len();
         let (deferred, shortfall) = match unread {
@@ -231,7 +231,7 @@ impl Consumer {
         match *outcome {
             Outcome::WaitForMemory { size } => {
                 let is_push = self.recipient == Recipient::Endpoint;
-                self.channel.memory.set_push(is_push);
+                self.state.memory.set_push(is_push);
                 if is_push && self.tier(entry) != Tier::Response {
                     // The messages may have been denied there before their size was known.
                     self.response_account().withdraw();
@@ -262,7 +262,7 @@ impl Consumer {
         let role = self.profile.role;
         let controls = &entry.controls;
         Demand {
-            queue: self.channel.queue.clone(),
+            queue: self.state.queue.clone(),
             session: self.session.clone(),
             max_messages: wanted.messages,
             max_bytes: wanted.bytes,
@@ -272,7 +272,7 @@ impl Consumer {
             // A message that was leased in advance could overtake a deferred one of its key.
             mode: if self.mode == LeaseMode::Prefetching && controls.delay.is_some() { LeaseMode::Streaming } else { self.mode },
             shared_window: self.shared_window,
-            max_per_line: controls.delay.as_ref().and_then(|_| self.channel.line_limit.get()),
+            max_per_line: controls.delay.as_ref().and_then(|_| self.state.line_limit.get()),
             grace: self.grace.clone(),
         }
     }
@@ -283,9 +283,9 @@ impl Consumer {
 
         // At the subscription's limit, deliveries wait for acks although the lease was empty.
         if was_empty && entry.controls.max_outstanding.is_none() {
-            self.channel.idle.insert(&self.session, entry.subscription.enable_exactly_once_delivery);
+            self.state.idle.insert(&self.session, entry.subscription.enable_exactly_once_delivery);
         } else {
-            self.channel.idle.remove(&self.session);
+            self.state.idle.remove(&self.session);
         }
     }
 
@@ -299,12 +299,12 @@ impl Consumer {
     }
 
     fn account(&self, entry: &SubscriptionEntry) -> Account {
-        let account = self.channel.memory.in_tier(self.tier(entry));
+        let account = self.state.memory.in_tier(self.tier(entry));
         if self.profile.role.delivers() && self.recipient != Recipient::Destination { account.for_peer() } else { account }
     }
 
     fn response_account(&self) -> Account {
-        self.channel.memory.in_tier(Tier::Response)
+        self.state.memory.in_tier(Tier::Response)
     }
 
     /// The most that a push keeps until its response.
@@ -315,7 +315,7 @@ impl Consumer {
     /// How many messages could await their responses. Any more would be read only to be released.
     fn max_responses(&self, entry: &SubscriptionEntry) -> usize {
         let starts_elsewhere =
-            self.recipient == Recipient::Endpoint && (self.tier(entry) != Tier::Response || self.channel.memory.is_slow());
+            self.recipient == Recipient::Endpoint && (self.tier(entry) != Tier::Response || self.state.memory.is_slow());
         if starts_elsewhere { self.response_account().room_for(self.response_cost()) } else { usize::MAX }
     }
 
@@ -358,11 +358,11 @@ impl Consumer {
         let role = self.profile.role;
         let mut deferred = 0;
         if role.defers() {
-            deferred = self.channel.defer_early(&delivery.resources, entry, batch, deadline_ms, role.delivers()).await?;
+            deferred = self.state.defer_early(&delivery.resources, entry, batch, deadline_ms, role.delivers()).await?;
         }
 
         if let Some(withheld) = self.grace.withhold(&batch.messages, entry.subscription.enable_message_ordering) {
-            self.channel.broker.rest(&self.channel.queue, &self.session);
+            self.state.broker.rest(&self.state.queue, &self.session);
             batch
                 .decide(withheld.into_iter().map(|withheld| if withheld { Verdict::Release } else { Verdict::Keep }))
                 .write()
@@ -411,16 +411,16 @@ impl Consumer {
 
     fn pass_turn(&mut self) {
         self.is_hungry = false;
-        self.channel.idle.remove(&self.session);
-        self.channel.broker.rest(&self.channel.queue, &self.session);
+        self.state.idle.remove(&self.session);
+        self.state.broker.rest(&self.state.queue, &self.session);
     }
 }
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        self.channel.idle.remove(&self.session);
-        self.channel.broker.detach(&self.channel.queue, &self.session);
-        self.channel.usage.close_session(self.channel.broker.now_ms());
+        self.state.idle.remove(&self.session);
+        self.state.broker.detach(&self.state.queue, &self.session);
+        self.state.usage.close_session(self.state.broker.now_ms());
     }
 }
 

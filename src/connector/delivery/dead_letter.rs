@@ -103,8 +103,8 @@ impl Role for Forwarder {
     async fn work(self: Arc<Self>, delivery: Arc<Delivery>, name: String, stop: CancellationToken) {
         let Ok(name) = SubscriptionName::parse(&name) else { return };
         let warn = async |why: &str| {
-            let channel = delivery.resources.subscription(&name).await.map(|entry| delivery.channel(&entry.queue));
-            if channel.is_ok_and(|channel| channel.dead_letter_warnings.is_due()) {
+            let state = delivery.resources.subscription(&name).await.map(|entry| delivery.state(&entry.queue));
+            if state.is_ok_and(|state| state.dead_letter_warnings.is_due()) {
                 tracing::warn!(subscription = %name, "dead letters are not forwarded: {why}");
             }
         };
@@ -221,8 +221,8 @@ impl Delivery {
         if self.is_over_quota(&entry) {
             return Ok(Forwarded::OverQuota);
         }
-        let channel = self.channel(&entry.queue);
-        let account = channel.memory.in_tier(if self.runs_transforms(&entry).await { Tier::Long } else { Tier::Short });
+        let state = self.state(&entry.queue);
+        let account = state.memory.in_tier(if self.runs_transforms(&entry).await { Tier::Long } else { Tier::Short });
         let room = Room::new(permit.unwrap_or_else(|| account.permit()), FORWARDING.cost, MEMORY_WAIT);
         let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, BATCH, HOLD, room).await {
             Err(EngineError::Gone) => return Ok(Forwarded::Nothing),
@@ -234,7 +234,7 @@ impl Delivery {
             Err(shortfall) => return Ok(Forwarded::NoMemory(account, shortfall.bytes)),
         };
         let held_until_ms = self.broker.now_ms() + HOLD.as_millis() as u64;
-        let mut batch = LeaseBatch::of_dead_letters(&channel, &FORWARDING, letters, held_until_ms, permit);
+        let mut batch = LeaseBatch::of_dead_letters(&state, &FORWARDING, letters, held_until_ms, permit);
         let entry = self.resources.current(entry).await?;
         let rejection = match dead_letter_topic(&entry) {
             None => Some("the subscription has no dead-letter topic any more".to_owned()),
@@ -244,7 +244,7 @@ impl Delivery {
             }
         };
         if rejection.is_some() {
-            add(&channel.meter.dead_letters_returned, batch.messages.len() as u64);
+            add(&state.meter.dead_letters_returned, batch.messages.len() as u64);
         }
         let verdict = if rejection.is_some() { Verdict::Nack(broker::Backoff::None) } else { Verdict::Forwarded };
         batch.decide(std::iter::repeat(verdict)).try_write().await?;
@@ -296,10 +296,10 @@ impl Delivery {
             Err(ConnectorError::NotFound(_)) => return Ok(Some(format!("the topic {topic} does not exist"))),
             Err(error) => return Err(error),
         }
-        let channel = self.channel(&source.queue);
+        let state = self.state(&source.queue);
         let count = messages.len();
-        add(&channel.meter.dead_lettered, count as u64);
-        channel.activity.dead_lettered(count, self.broker.now_ms());
+        add(&state.meter.dead_lettered, count as u64);
+        state.activity.dead_lettered(count, self.broker.now_ms());
         self.observer.traffic.add(source.queue.incarnation, Flow::DeadLettered, count);
         if self
             .resources
@@ -307,7 +307,7 @@ impl Delivery {
             .await
             .is_ok_and(|topic| topic.route.current().is_some_and(|route| route.queues().next().is_none()))
         {
-            add(&channel.meter.dead_letters_unsubscribed, count as u64);
+            add(&state.meter.dead_letters_unsubscribed, count as u64);
         }
         Ok(None)
     }

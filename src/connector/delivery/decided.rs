@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::OnceCell};
 
-use super::subscription_state::Channel;
+use super::subscription_state::SubscriptionState;
 use crate::{
     broker::{DeadlineChange, Deferral, EngineError, LeaseToken, Outcome},
     util::retry::Backoff,
@@ -39,7 +39,7 @@ pub(super) struct Verdicts {
 /// Verdicts that the broker does not have yet. Dropping this writes them in the background.
 #[must_use]
 pub(crate) struct Decided {
-    pub(super) channel: Arc<Channel>,
+    pub(super) state: Arc<SubscriptionState>,
     pub(super) verdicts: Verdicts,
 }
 
@@ -59,30 +59,29 @@ impl Verdicts {
     }
 
     /// Fails if the verdicts must be written again.
-    async fn write(&self, channel: &Channel) -> Result<(), EngineError> {
-        let acked = channel.acks.run([&self.acks[..], &self.forwarded].concat()).await;
-        let nacked = channel.changes.run(self.nacks.clone()).await;
+    async fn write(&self, state: &SubscriptionState) -> Result<(), EngineError> {
+        let acked = state.acks.run([&self.acks[..], &self.forwarded].concat()).await;
+        let nacked = state.changes.run(self.nacks.clone()).await;
         let deferred = match &self.deferrals[..] {
             [] => Ok(()),
-            deferrals => channel.broker.defer(&channel.queue, deferrals, self.record_version).await,
+            deferrals => state.broker.defer(&state.queue, deferrals, self.record_version).await,
         };
         // Releases come last, so that a released message cannot overtake a failed one of its ordering key.
-        let released =
-            if self.releases.is_empty() { Ok(()) } else { channel.broker.release(&channel.queue, &self.releases).await };
-        let settled = self.settle_dead_letters(channel).await;
+        let released = if self.releases.is_empty() { Ok(()) } else { state.broker.release(&state.queue, &self.releases).await };
+        let settled = self.settle_dead_letters(state).await;
         match acked.and_then(all_known).and(nacked.and_then(all_known)).and(deferred).and(released).and(settled) {
             Ok(()) | Err(EngineError::Gone) => Ok(()),
             Err(error @ EngineError::Unavailable(_)) => Err(error),
             // This error may be permanent, and the expired leases no longer hold their keys.
-            Err(_) if channel.broker.now_ms() > self.deadline_at_ms => Ok(()),
+            Err(_) if state.broker.now_ms() > self.deadline_at_ms => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    async fn settle_dead_letters(&self, channel: &Channel) -> Result<(), EngineError> {
+    async fn settle_dead_letters(&self, state: &SubscriptionState) -> Result<(), EngineError> {
         for (tokens, forwarded) in [(&self.removed_dead_letters, true), (&self.returned_dead_letters, false)] {
             if !tokens.is_empty() {
-                channel.broker.settle_dead_letters(&channel.queue, tokens, forwarded).await?;
+                state.broker.settle_dead_letters(&state.queue, tokens, forwarded).await?;
             }
         }
         Ok(())
@@ -99,15 +98,15 @@ fn all_known(outcomes: Vec<Outcome>) -> Result<(), EngineError> {
 impl Decided {
     /// Makes one attempt. If that fails, the verdicts are retried in the background.
     pub async fn write(mut self) {
-        match self.verdicts.write(&self.channel).await {
+        match self.verdicts.write(&self.state).await {
             Ok(()) => self.verdicts = Verdicts::default(),
-            failed => self.channel.log_failure(failed),
+            failed => self.state.log_failure(failed),
         }
     }
 
     /// The same for a caller that handles the failure.
     pub async fn try_write(mut self) -> Result<(), EngineError> {
-        self.verdicts.write(&self.channel).await?;
+        self.verdicts.write(&self.state).await?;
         self.verdicts = Verdicts::default();
         Ok(())
     }
@@ -120,30 +119,30 @@ impl Drop for Decided {
             && let Ok(runtime) = Handle::try_current()
         {
             let pending = Arc::new(Pending { verdicts: std::mem::take(&mut self.verdicts), written: OnceCell::new() });
-            self.channel.unwritten.0.lock().push(pending.clone());
-            self.channel.tasks.spawn_on(crate::util::task::boxed(pending.retry(self.channel.clone())), &runtime);
+            self.state.unwritten.0.lock().push(pending.clone());
+            self.state.tasks.spawn_on(crate::util::task::boxed(pending.retry(self.state.clone())), &runtime);
         }
     }
 }
 
 impl Pending {
-    async fn write(&self, channel: &Channel) -> Result<(), EngineError> {
-        self.written.get_or_try_init(|| self.verdicts.write(channel)).await.copied()
+    async fn write(&self, state: &SubscriptionState) -> Result<(), EngineError> {
+        self.written.get_or_try_init(|| self.verdicts.write(state)).await.copied()
     }
 
-    async fn retry(self: Arc<Self>, channel: Arc<Channel>) {
+    async fn retry(self: Arc<Self>, state: Arc<SubscriptionState>) {
         let mut backoff = RETRIES;
-        while let Err(error) = self.write(&channel).await {
-            tracing::debug!(channel = %channel.queue.channel, %error, "cannot ack, nack or release messages");
-            if !backoff.wait_unless(&channel.draining).await {
+        while let Err(error) = self.write(&state).await {
+            tracing::debug!(channel = %state.queue.channel, %error, "cannot ack, nack or release messages");
+            if !backoff.wait_unless(&state.draining).await {
                 return;
             }
         }
-        channel.unwritten.0.lock().retain(|other| !Arc::ptr_eq(other, &self));
+        state.unwritten.0.lock().retain(|other| !Arc::ptr_eq(other, &self));
     }
 }
 
-impl Channel {
+impl SubscriptionState {
     /// Returns once the broker has every verdict of a session.
     pub(super) async fn write_pending(&self, session: u64) -> Result<(), EngineError> {
         let own: Vec<_> = self.unwritten.0.lock().iter().filter(|pending| pending.verdicts.session == session).cloned().collect();

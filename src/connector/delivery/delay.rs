@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     batch::{LeaseBatch, Verdict},
-    subscription_state::Channel,
+    subscription_state::SubscriptionState,
 };
 use crate::{
     connector::{ConnectorError, SubscriptionEntry, resources::Resources},
@@ -49,7 +49,7 @@ impl LineLimit {
     }
 }
 
-impl Channel {
+impl SubscriptionState {
     /// Defers the messages that were not due when they were leased for `lease_ms`, releases the later ones of their ordering keys,
     /// and drops those that have expired or are not for the subscription. Returns how many left the batch.
     /// `delivers` tells that the others go to a recipient.

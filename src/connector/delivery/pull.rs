@@ -16,7 +16,7 @@ use super::{
     batch::LeaseBatch,
     consumer::{Consumer, Found, Wanted},
     profile::Profile,
-    subscription_state::Channel,
+    subscription_state::SubscriptionState,
 };
 use crate::{
     broker::{Kind, Leased, engine::room::Cost},
@@ -133,10 +133,10 @@ impl Delivery {
         let mut counted = false;
         while restarts < MAX_RESTARTS {
             let entry = self.pullable(name).await?;
-            let channel = self.channel(&entry.queue);
+            let state = self.state(&entry.queue);
             if !std::mem::replace(&mut counted, true) {
-                add(&channel.meter.pulls, 1);
-                channel.activity.pulled(self.broker.now_ms());
+                add(&state.meter.pulls, 1);
+                state.activity.pulled(self.broker.now_ms());
             }
             let asked_ms = u64::from(entry.subscription.ack_deadline_seconds) * 1000;
             let wanted = Wanted {
@@ -145,9 +145,9 @@ impl Delivery {
                 deadline_ms: lease::first_deadline_ms(asked_ms, self.max_lease_life_ms()),
                 max_inflight: self.options.max_inflight_per_subscription,
             };
-            let mut batch = match self.pull_from(&entry, &channel, wanted, until, search_until).await? {
+            let mut batch = match self.pull_from(&entry, &state, wanted, until, search_until).await? {
                 Some(Found::Messages(batch)) => batch,
-                Some(Found::Nothing | Found::Screened) => LeaseBatch::new(&channel, &PULL, Vec::new(), None),
+                Some(Found::Nothing | Found::Screened) => LeaseBatch::new(&state, &PULL, Vec::new(), None),
                 Some(Found::Changed | Found::Gone) => {
                     restarts += 1;
                     continue;
@@ -157,7 +157,7 @@ impl Delivery {
             };
             drop(batch.split_off(flow_control::fitting(batch.messages.iter().map(|l| l.message.len()), wanted.bytes)));
             let (leased, permit) = batch.send();
-            let messages: Vec<_> = leased.into_iter().map(|leased| channel.deliver(leased)).collect();
+            let messages: Vec<_> = leased.into_iter().map(|leased| state.deliver(leased)).collect();
             self.trace_receiving(name, telemetry::caller(), began, &messages);
             return Ok(Pulled { messages, receipt: Receipt { batch, permit: Some(permit), armed: AtomicBool::new(false) } });
         }
@@ -169,12 +169,12 @@ impl Delivery {
     async fn pull_from(
         &self,
         entry: &SubscriptionEntry,
-        channel: &Arc<Channel>,
+        state: &Arc<SubscriptionState>,
         wanted: Wanted,
         until: Instant,
         search_until: Instant,
     ) -> Result<Option<Found>, ConnectorError> {
-        let mut consumer = Consumer::new(channel, &PULL);
+        let mut consumer = Consumer::new(state, &PULL);
         loop {
             let ends = match consumer.lease(self, entry, wanted).await? {
                 Found::Screened if Instant::now() < search_until && entry.is_retired() => return Ok(None),
@@ -196,7 +196,7 @@ impl Delivery {
     }
 }
 
-impl Channel {
+impl SubscriptionState {
     /// Makes a leased message ready for its client.
     pub fn deliver(&self, leased: Leased) -> Delivered {
         Delivered {

@@ -9,7 +9,7 @@ use super::{
     Delivery,
     consumer::{Consumer, Found, Wanted},
     profile::{ConsumerRole, Profile},
-    subscription_state::Channel,
+    subscription_state::SubscriptionState,
 };
 use crate::{
     broker::engine::room::Cost,
@@ -40,10 +40,10 @@ impl Delivery {
     /// Leases one large batch regardless of any limit, defers what is early and releases the rest.
     pub(super) async fn read_ahead(
         &self,
-        channel: &Arc<Channel>,
+        state: &Arc<SubscriptionState>,
         entry: &SubscriptionEntry,
     ) -> Result<ReadAhead, ConnectorError> {
-        let mut consumer = Consumer::new(channel, &READ_AHEAD);
+        let mut consumer = Consumer::new(state, &READ_AHEAD);
         let wanted = Wanted {
             messages: READ_AHEAD_MESSAGES,
             bytes: READ_AHEAD_BYTES,
@@ -60,14 +60,18 @@ impl Delivery {
     }
 
     /// Reads ahead to the end, or to a backlog of due messages.
-    pub(super) async fn read_to_backlog(&self, channel: &Arc<Channel>, entry: &SubscriptionEntry) -> Result<(), ConnectorError> {
+    pub(super) async fn read_to_backlog(
+        &self,
+        state: &Arc<SubscriptionState>,
+        entry: &SubscriptionEntry,
+    ) -> Result<(), ConnectorError> {
         loop {
             let current = self.resources.subscription(&entry.subscription.name).await?;
             if current.queue != entry.queue {
                 return Ok(());
             }
 
-            let read = self.read_ahead(channel, &current).await?;
+            let read = self.read_ahead(state, &current).await?;
             if read.deferred == 0 || read.due > read.deferred.max(MAX_DUE) {
                 return Ok(());
             }

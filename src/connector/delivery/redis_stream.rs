@@ -55,7 +55,7 @@ impl Role for Bridge {
     #[tracing::instrument(name = "redis_stream", skip_all, fields(resource = name))]
     async fn work(self: Arc<Self>, delivery: Arc<Delivery>, name: String, stop: CancellationToken) {
         let Ok(topic) = TopicName::parse(&name) else {
-            delivery.drive_serially(&name, stop, |channel| Outbound::open(delivery.clone(), channel)).await;
+            delivery.drive_serially(&name, stop, |state| Outbound::open(delivery.clone(), state)).await;
             return;
         };
         if let Some(inbound) = Inbound::open(delivery, topic) {

@@ -58,9 +58,9 @@ impl Delivery {
                 Transformed::Failed { function, reason } => {
                     tracing::debug!(subscription = %name, "message transform {function}: {reason}");
                     let (id, _) = EncodedMessage::sealed(&leased.message).unwrap_or_default();
-                    let channel = self.channel(&entry.queue);
-                    add(&channel.meter.transform_failures, 1);
-                    channel.activity.transform_failed(name, entry.version, &function, &reason, id, self.broker.now_ms());
+                    let state = self.state(&entry.queue);
+                    add(&state.meter.transform_failures, 1);
+                    state.activity.transform_failed(name, entry.version, &function, &reason, id, self.broker.now_ms());
                     failed_keys.extend((key != 0).then_some(key));
                     Verdict::Nack(backoff(entry, leased.token.attempt))
                 }

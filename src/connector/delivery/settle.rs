@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::{
     Delivery,
     ack_id::{AckId, AckIdError, is_of_later_version},
-    subscription_state::Channel,
+    subscription_state::SubscriptionState,
     traces::end_settling,
 };
 use crate::{
@@ -28,10 +28,10 @@ impl Delivery {
             return Err(ConnectorError::NoAckIds);
         }
         let entry = self.resources.subscription(name).await?;
-        let channel = self.channel(&entry.queue);
-        channel.usage.record(self.broker.now_ms());
+        let state = self.state(&entry.queue);
+        state.usage.record(self.broker.now_ms());
 
-        let outcomes = self.acknowledge_on(&entry, &channel, ack_ids).await?;
+        let outcomes = self.acknowledge_on(&entry, &state, ack_ids).await?;
         self.verdict(entry, ack_ids, &outcomes).await
     }
 
@@ -47,10 +47,10 @@ impl Delivery {
         }
         let deadline_ms = self.extension_ms(seconds)?;
         let entry = self.resources.subscription(name).await?;
-        let channel = self.channel(&entry.queue);
-        channel.usage.record(self.broker.now_ms());
+        let state = self.state(&entry.queue);
+        state.usage.record(self.broker.now_ms());
 
-        let outcomes = self.modify_on(&entry, &channel, ack_ids, |_| deadline_ms).await?;
+        let outcomes = self.modify_on(&entry, &state, ack_ids, |_| deadline_ms).await?;
         self.verdict(entry, ack_ids, &outcomes).await
     }
 
@@ -67,11 +67,11 @@ impl Delivery {
     pub(in crate::connector) async fn acknowledge_on(
         &self,
         entry: &SubscriptionEntry,
-        channel: &Channel,
+        state: &SubscriptionState,
         ack_ids: &[String],
     ) -> Result<Vec<Outcome>, ConnectorError> {
         let settling = self.trace_settling(entry, ack_ids, |_| Operation::ACK);
-        let outcomes = self.acknowledge_counted(entry, channel, ack_ids).await;
+        let outcomes = self.acknowledge_counted(entry, state, ack_ids).await;
         end_settling(settling, &outcomes);
         outcomes
     }
@@ -79,17 +79,16 @@ impl Delivery {
     async fn acknowledge_counted(
         &self,
         entry: &SubscriptionEntry,
-        channel: &Channel,
+        state: &SubscriptionState,
         ack_ids: &[String],
     ) -> Result<Vec<Outcome>, ConnectorError> {
-        let read = self.read(entry, channel, ack_ids)?;
+        let read = self.read(entry, state, ack_ids)?;
         let in_order = self.options.redeliver_acked_successors
             && entry.subscription.enable_message_ordering
             && !entry.subscription.enable_exactly_once_delivery;
-        let outcomes =
-            if in_order { channel.in_order.acknowledge(read.tokens).await } else { channel.acks.run(read.tokens).await };
+        let outcomes = if in_order { state.in_order.acknowledge(read.tokens).await } else { state.acks.run(read.tokens).await };
         let outcomes = merge(self.known(entry, outcomes)?, &read.invalid, ack_ids);
-        channel.count_acks(&outcomes);
+        state.count_acks(&outcomes);
         Ok(outcomes)
     }
 
@@ -99,10 +98,10 @@ impl Delivery {
             return;
         }
         let Ok(entry) = self.resources.subscription(name).await else { return };
-        let channel = self.channel(&entry.queue);
+        let state = self.state(&entry.queue);
 
-        ack_ids.retain(|id| channel.signer.read(id).is_ok());
-        if let Err(error) = self.acknowledge_on(&entry, &channel, &ack_ids).await {
+        ack_ids.retain(|id| state.signer.read(id).is_ok());
+        if let Err(error) = self.acknowledge_on(&entry, &state, &ack_ids).await {
             tracing::debug!(%error, "cannot apply the acks of a rejected request");
         }
     }
@@ -111,13 +110,13 @@ impl Delivery {
     pub(in crate::connector) async fn modify_on(
         &self,
         entry: &SubscriptionEntry,
-        channel: &Channel,
+        state: &SubscriptionState,
         ack_ids: &[String],
         deadline_ms: impl Fn(usize) -> u64,
     ) -> Result<Vec<Outcome>, ConnectorError> {
         let operation = |index| if deadline_ms(index) == 0 { Operation::NACK } else { Operation::MODACK };
         let settling = self.trace_settling(entry, ack_ids, operation);
-        let outcomes = self.modify_counted(entry, channel, ack_ids, &deadline_ms).await;
+        let outcomes = self.modify_counted(entry, state, ack_ids, &deadline_ms).await;
         end_settling(settling, &outcomes);
         outcomes
     }
@@ -125,11 +124,11 @@ impl Delivery {
     async fn modify_counted(
         &self,
         entry: &SubscriptionEntry,
-        channel: &Channel,
+        state: &SubscriptionState,
         ack_ids: &[String],
         deadline_ms: impl Fn(usize) -> u64,
     ) -> Result<Vec<Outcome>, ConnectorError> {
-        let read = self.read(entry, channel, ack_ids)?;
+        let read = self.read(entry, state, ack_ids)?;
         let mut invalid = read.invalid.iter().peekable();
         let valid = (0..ack_ids.len()).filter(|index| invalid.next_if(|next| *next == index).is_none());
         let change = |(token, index)| DeadlineChange {
@@ -140,17 +139,17 @@ impl Delivery {
         };
         let changes: Vec<_> = read.tokens.into_iter().zip(valid).map(change).collect();
         let nacks: Vec<bool> = changes.iter().map(|change| change.deadline_ms == 0).collect();
-        let outcomes = self.known(entry, channel.changes.run(changes).await)?;
+        let outcomes = self.known(entry, state.changes.run(changes).await)?;
         let (mut nacked, mut extended) = (Vec::new(), Vec::new());
         for (outcome, nack) in outcomes.iter().zip(nacks) {
             if nack { nacked.push(*outcome) } else { extended.push(*outcome) }
         }
         if !nacked.is_empty() {
-            channel.activity.nacked(nacked.len(), self.broker.now_ms());
+            state.activity.nacked(nacked.len(), self.broker.now_ms());
         }
-        channel.meter.settled(&channel.meter.nacked, &nacked);
-        channel.meter.settled(&channel.meter.extended, &extended);
-        add(&channel.meter.refused, read.invalid.len() as u64);
+        state.meter.settled(&state.meter.nacked, &nacked);
+        state.meter.settled(&state.meter.extended, &extended);
+        add(&state.meter.refused, read.invalid.len() as u64);
         Ok(merge(outcomes, &read.invalid, ack_ids))
     }
 
@@ -159,12 +158,12 @@ impl Delivery {
         u64::from(self.options.max_ack_extension_seconds) * 1000
     }
 
-    fn read(&self, entry: &SubscriptionEntry, channel: &Channel, ack_ids: &[String]) -> Result<Read, ConnectorError> {
+    fn read(&self, entry: &SubscriptionEntry, state: &SubscriptionState, ack_ids: &[String]) -> Result<Read, ConnectorError> {
         let exactly_once = entry.subscription.enable_exactly_once_delivery;
         let own_only = exactly_once && self.options.exactly_once_scope == Scope::Node;
         let mut read = Read { tokens: Vec::with_capacity(ack_ids.len()), invalid: Vec::new() };
         for (index, ack_id) in ack_ids.iter().enumerate() {
-            match channel.signer.read(ack_id) {
+            match state.signer.read(ack_id) {
                 Ok(AckId { own_node: false, .. }) if own_only => read.invalid.push(index),
                 Ok(AckId { token, .. }) => read.tokens.push(token),
                 Err(_) if exactly_once || is_of_later_version(ack_id) => read.invalid.push(index),

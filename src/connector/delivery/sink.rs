@@ -29,7 +29,7 @@ use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
     consumer::Wanted,
-    subscription_state::Channel,
+    subscription_state::SubscriptionState,
 };
 use crate::{
     broker::{EngineError, Outcome},
@@ -69,7 +69,7 @@ type Serves = fn(&ConnectorConfig, &SubscriptionEntry) -> bool;
 struct Source {
     delivery: Arc<Delivery>,
     entry: Arc<SubscriptionEntry>,
-    channel: Arc<Channel>,
+    state: Arc<SubscriptionState>,
     stop: CancellationToken,
     serves: Serves,
     clock: watch::Receiver<()>,
@@ -83,8 +83,8 @@ impl Source {
         delivery.resources.forget_subscription(&name);
         let entry = served(delivery, &name, &stop, serves).await?;
 
-        let channel = delivery.channel(&entry.queue);
-        Some(Self { delivery: delivery.clone(), entry, channel, stop, serves, clock: delivery.clock_moves(), backoff: BACKOFF })
+        let state = delivery.state(&entry.queue);
+        Some(Self { delivery: delivery.clone(), entry, state, stop, serves, clock: delivery.clock_moves(), backoff: BACKOFF })
     }
 
     /// Brings the entry up to date. Returns false when there is nothing more to deliver.
@@ -111,7 +111,7 @@ impl Source {
                 next
             }
             Err(error) => {
-                if self.channel.warnings.is_due() {
+                if self.state.warnings.is_due() {
                     tracing::warn!(cause = error.internal(), "cannot lease messages: {error}");
                 }
                 Next::Capacity(Some(Instant::now() + self.backoff.next_delay()))
@@ -152,12 +152,12 @@ async fn served(
 }
 
 /// Counts and writes the verdicts of a delivery. Acks are retried while the broker is unavailable.
-async fn write_verdicts(channel: &Channel, stop: &CancellationToken, batch: &mut LeaseBatch, verdicts: Vec<Verdict>) {
+async fn write_verdicts(state: &SubscriptionState, stop: &CancellationToken, batch: &mut LeaseBatch, verdicts: Vec<Verdict>) {
     // Messages that the sink took with `LeaseBatch::send` are counted already.
     let attempted =
         batch.messages.iter().zip(&verdicts).filter(|(_, verdict)| matches!(verdict, Verdict::Ack | Verdict::Nack(_)));
     let sizes: Vec<_> = attempted.map(|(leased, _)| leased.message.len()).filter(|size| *size > 0).collect();
-    channel.count_sent(batch.profile, sizes.len(), sizes.iter().sum());
+    state.count_sent(batch.profile, sizes.len(), sizes.iter().sum());
 
     let mut decided = batch.decide(verdicts);
     let mut acks = std::mem::take(&mut decided.verdicts.acks);
@@ -165,9 +165,9 @@ async fn write_verdicts(channel: &Channel, stop: &CancellationToken, batch: &mut
     let began = Instant::now();
     while !acks.is_empty() {
         let may_retry = || !stop.is_cancelled() || began.elapsed() < MIN_ACK_RETRY;
-        match channel.acks.run(acks.clone()).await {
+        match state.acks.run(acks.clone()).await {
             Ok(outcomes) => {
-                channel.count_acks(&outcomes);
+                state.count_acks(&outcomes);
                 let mut outcomes = outcomes.into_iter();
                 acks.retain(|_| outcomes.next() == Some(Outcome::Retry) && may_retry());
             }

@@ -199,13 +199,13 @@ impl Delivery {
                 return Err(error);
             }
         };
-        let channel = self.channel(&entry.queue);
+        let state = self.state(&entry.queue);
         let limits =
             Limits::new(opening.max_outstanding_messages, opening.max_outstanding_bytes, self.options.max_outstanding_messages)
                 .capped(MAX_STREAM_MESSAGES);
         let life = self.stream_life(timing.closes_by, timing.client_timeout);
 
-        let consumer = outgoing::consumer(&channel, &client);
+        let consumer = outgoing::consumer(&state, &client);
         let stream = OpenStream::new(client, consumer.session().clone(), limits);
         let shared = Arc::new(Shared::new(entry, deadline_ms, life, timing.retirement, stream));
 
@@ -214,9 +214,9 @@ impl Delivery {
         let (alive, gone) = oneshot::channel();
         let incoming = Incoming {
             delivery: self.clone(),
-            channel: channel.clone(),
+            state: state.clone(),
             shared: shared.clone(),
-            keeper: Keeper::new(self.clone(), channel.clone(), shared.clone(), timing.hang_up),
+            keeper: Keeper::new(self.clone(), state.clone(), shared.clone(), timing.hang_up),
             answers_pings: opening.protocol_version > 0,
             closes_at: Instant::now() + life,
             empty_response: timing.empty_response,
@@ -225,7 +225,7 @@ impl Delivery {
         let parent = telemetry::caller();
         let incoming = incoming.run(opening.request, Box::pin(requests), gone);
         self.tasks.spawn(crate::util::task::boxed(telemetry::with_caller(parent.clone(), incoming)));
-        Ok(Outgoing::new(self.clone(), channel, shared, consumer, timing.liveness, alive, parent).into_stream())
+        Ok(Outgoing::new(self.clone(), state, shared, consumer, timing.liveness, alive, parent).into_stream())
     }
 
     /// Returns the length of the stream's leases in milliseconds, and its subscription.

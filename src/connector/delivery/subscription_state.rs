@@ -33,11 +33,11 @@ use crate::{
     util::retry::Throttle,
 };
 
-/// Channels kept before unused ones are dropped. One takes about 1 KB.
-const FEW_CHANNELS: usize = 1024;
+/// States kept before unused ones are dropped. One takes about 1 KB.
+const FEW_STATES: usize = 1024;
 
 /// One incarnation of a subscription, as this node delivers it.
-pub(crate) struct Channel {
+pub(crate) struct SubscriptionState {
     pub(super) broker: Arc<dyn Engine>,
     pub(super) tasks: TaskTracker,
     pub(super) draining: CancellationToken,
@@ -66,33 +66,33 @@ pub(crate) struct Channel {
 }
 
 #[derive(Default)]
-pub(super) struct Channels {
+pub(super) struct States {
     /// By the queue's incarnation.
-    known: HashMap<u64, Arc<Channel>>,
+    known: HashMap<u64, Arc<SubscriptionState>>,
     purge_at: usize,
 }
 
 impl Delivery {
-    /// Frees the channels of deleted subscriptions, by incarnation, unless they are still in use.
-    pub(in crate::connector) fn forget_channels(&self, deleted: &HashSet<u64>) {
-        let known = &mut self.channels.lock().known;
-        known.retain(|incarnation, channel| !deleted.contains(incarnation) || Arc::strong_count(channel) > 1);
+    /// Frees the states of deleted subscriptions, by incarnation, unless they are still in use.
+    pub(in crate::connector) fn forget_states(&self, deleted: &HashSet<u64>) {
+        let known = &mut self.states.lock().known;
+        known.retain(|incarnation, state| !deleted.contains(incarnation) || Arc::strong_count(state) > 1);
         known.shrink_to(known.len() * 2);
     }
 
     /// What is kept for this queue.
-    pub fn channel(&self, queue: &QueueRef) -> Arc<Channel> {
-        let mut channels = self.channels.lock();
-        if let Some(channel) = channels.known.get(&queue.incarnation) {
-            return channel.clone();
+    pub fn state(&self, queue: &QueueRef) -> Arc<SubscriptionState> {
+        let mut states = self.states.lock();
+        if let Some(state) = states.known.get(&queue.incarnation) {
+            return state.clone();
         }
-        if channels.known.len() >= channels.purge_at {
-            channels.known.retain(|_, channel| Arc::strong_count(channel) > 1 || channel.censuses.are_recent());
-            channels.purge_at = FEW_CHANNELS.max(channels.known.len() * 2);
+        if states.known.len() >= states.purge_at {
+            states.known.retain(|_, state| Arc::strong_count(state) > 1 || state.censuses.are_recent());
+            states.purge_at = FEW_STATES.max(states.known.len() * 2);
         }
         let name = queue.subscription_name();
         let idle = Arc::new(IdleConsumers::default());
-        let channel = Arc::new(Channel {
+        let state = Arc::new(SubscriptionState {
             broker: self.broker.clone(),
             tasks: self.tasks.clone(),
             draining: self.draining.clone(),
@@ -116,12 +116,12 @@ impl Delivery {
             changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
             idle,
         });
-        channels.known.insert(queue.incarnation, channel.clone());
-        channel
+        states.known.insert(queue.incarnation, state.clone());
+        state
     }
 }
 
-impl Channel {
+impl SubscriptionState {
     pub(super) fn count_sent(&self, profile: &Profile, messages: usize, bytes: usize) {
         if let ConsumerRole::Deliver { label } = profile.role
             && messages > 0

@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::{ERROR, Facts, Finding, WARNING, causes, count, dead_letters, duration};
 use crate::{
-    broker::{Standing, common::fair_share::FairShare},
+    broker::{DeliveryState, common::fair_share::FairShare},
     connector::{
         observer::activity::{Consumer, ConsumerKind, Wait},
         resources::redis_stream::is_labelled,
@@ -35,7 +35,7 @@ impl Facts {
         let backoff_ms = self.subscription.retry_policy.map_or(0, |policy| policy.maximum_backoff_ms);
         let redelivered_ms = self.latest(|report| report.nacked_ms) + backoff_ms;
 
-        let outstanding = self.sample.iter().filter(|message| matches!(message.standing, Standing::Leased { .. }));
+        let outstanding = self.sample.iter().filter(|message| matches!(message.standing, DeliveryState::Leased { .. }));
         let delivered_ms = outstanding.map(|message| match message.failures {
             0 => message.publish_time_ms,
             _ => message.publish_time_ms.max(redelivered_ms),

@@ -2,7 +2,7 @@
 
 use super::{Cause, ERROR, Facts, Finding, WARNING, causes, count, duration, sample::Sampled};
 use crate::{
-    broker::Standing,
+    broker::DeliveryState,
     connector::observer::{
         activity::{Failure, Report},
         meters::PushAnswer,
@@ -103,7 +103,7 @@ pub(super) fn ordering_backoff(facts: &Facts) -> Option<Finding> {
     }
     let describe = |head: &Sampled| {
         let key = head.ordering_key.as_ref()?;
-        let Standing::Delayed { until_ms } = head.standing else { return None };
+        let DeliveryState::Delayed { until_ms } = head.standing else { return None };
         let behind =
             facts.sample.iter().filter(|other| other.place > head.place && other.ordering_key.as_ref() == Some(key)).count();
         let bound = if (facts.sample.len() as u64) < facts.stats.undelivered_messages { "at least " } else { "" };

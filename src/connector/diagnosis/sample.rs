@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use crate::{
-    broker::Standing,
+    broker::DeliveryState,
     connector::{
         ConnectorError,
         observer::protected::{FromBacklog, Protected},
@@ -25,7 +25,7 @@ const SAMPLE_SEARCHES: usize = 5;
 
 pub(super) struct Sampled {
     pub place: u64,
-    pub standing: Standing,
+    pub standing: DeliveryState,
     pub failures: u32,
     pub message_id: String,
     pub publish_time_ms: u64,

@@ -23,7 +23,7 @@ impl Monitor {
         }
 
         let deleted: HashSet<_> = unknown.intersection(missing).copied().collect();
-        self.delivery.forget_channels(&deleted);
+        self.delivery.forget_states(&deleted);
         self.observer.forget_subscriptions(&deleted);
         *missing = unknown;
 
@@ -66,13 +66,13 @@ mod tests {
     async fn nothing_is_kept_of_a_deleted_subscription() {
         let rig = Rig::new().await;
         let connector = &rig.connector;
-        let mut channels = Vec::new();
+        let mut states = Vec::new();
         for id in ["deleted", "kept"] {
             let name = rig.subscription(id, |_| {}).await;
             let queue = connector.resources.subscription(&name).await.unwrap().queue.clone();
-            channels.push((name, Arc::downgrade(&connector.delivery.channel(&queue))));
+            states.push((name, Arc::downgrade(&connector.delivery.state(&queue))));
         }
-        connector.delete_subscription(&channels[0].0).await.unwrap();
+        connector.delete_subscription(&states[0].0).await.unwrap();
 
         let mut missing = HashSet::new();
         for _ in 0..2 {
@@ -80,7 +80,7 @@ mod tests {
             connector.monitor.forget_deleted(&mut missing).await.unwrap();
         }
 
-        assert_eq!(channels.iter().map(|(_, channel)| channel.strong_count()).collect::<Vec<_>>(), [0, 1]);
+        assert_eq!(states.iter().map(|(_, state)| state.strong_count()).collect::<Vec<_>>(), [0, 1]);
         assert_eq!(connector.observer.observed_subscriptions().len(), 1);
         assert_eq!(connector.meters().subscriptions.channels(), HashSet::from(["p1/kept".into()]));
     }

@@ -85,7 +85,7 @@ impl Reports {
         if !self.has_unsent {
             return Ok(());
         }
-        let body = Bytes::from(postcard::to_stdvec(&self.recent).map_err(|error| EngineError::Damaged(error.to_string()))?);
+        let body = Bytes::from(postcard::to_stdvec(&self.recent).map_err(|error| EngineError::Corrupt(error.to_string()))?);
         self.version = match records::write(self.broker.as_ref(), &self.name, self.version, body.clone()).await {
             // The record expired, or the response to the previous write was lost.
             Err(EngineError::Conflict(current)) => records::write(self.broker.as_ref(), &self.name, current, body).await?,

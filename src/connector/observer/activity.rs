@@ -22,7 +22,7 @@ use crate::{
     broker::{ClientTag, QueueRef, Session},
     connector::observer::meters::PushAnswer,
     model::{meter::add, text::clipped},
-    rules::{client_library::Reader, flow_control::Limits},
+    rules::{client_library::ClientLibrary, flow_control::Limits},
 };
 
 /// How long an observation counts as evidence: longer than the maximum retry backoff.
@@ -112,7 +112,7 @@ pub(crate) struct Client {
     pub is_proxied: bool,
     pub address: String,
     pub user_agent: String,
-    pub reader: Reader,
+    pub reader: ClientLibrary,
 }
 
 /// A StreamingPull stream.

@@ -2,7 +2,7 @@
 
 use super::{Operations, peek::PeekedMessage};
 use crate::{
-    broker::{EngineError, Standing},
+    broker::{DeliveryState, EngineError},
     connector::{ConnectorError, SubscriptionEntry, delivery::backlog::Backlog},
     model::{EncodedMessage, Subscription, SubscriptionName},
     rules::{
@@ -23,9 +23,9 @@ impl Schedule {
     }
 
     /// The time that a message waits for, or `None` if it is due.
-    pub fn due_ms(&self, message: &EncodedMessage, publish_time_ms: u64, standing: Standing, failures: u32) -> Option<u64> {
+    pub fn due_ms(&self, message: &EncodedMessage, publish_time_ms: u64, standing: DeliveryState, failures: u32) -> Option<u64> {
         let DueTime::At(at_ms) = self.controls.delay.as_ref()?.time_of(message) else { return None };
-        let was_delivered = failures > 0 || matches!(standing, Standing::Leased { .. } | Standing::Dead);
+        let was_delivered = failures > 0 || matches!(standing, DeliveryState::Leased { .. } | DeliveryState::Dead);
         Some(at_ms.min(publish_time_ms + MAX_DELAY_MS)).filter(|at_ms| *at_ms > self.now_ms && !was_delivered)
     }
 

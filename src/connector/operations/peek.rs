@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::Operations;
 use crate::{
     broker::{
-        EngineError, PeekRequest, Standing,
+        DeliveryState, EngineError, PeekRequest,
         engine::room::{Cost, Fetched, Room},
     },
     connector::{ConnectorError, selector::Selector},
@@ -43,7 +43,7 @@ pub(crate) struct Found {
 pub struct PeekedMessage {
     /// Its place in the subscription, for going on from there.
     pub place: u64,
-    pub standing: Standing,
+    pub standing: DeliveryState,
     /// Deliveries that failed.
     pub failures: u32,
     pub message_id: String,

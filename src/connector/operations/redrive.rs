@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Operations, peek::MAX_FOUND};
 use crate::{
-    broker::{LeaseToken, Leased, Standing, Urgency, engine::room::Cost},
+    broker::{DeliveryState, LeaseToken, Leased, Urgency, engine::room::Cost},
     connector::{
         ConnectorError, SubscriptionEntry,
         delivery::{
@@ -241,7 +241,7 @@ impl Redrive {
 
     async fn scan(&mut self) -> Result<(), ConnectorError> {
         let operations = self.operations.clone();
-        let mut consumer = Consumer::of_node(&operations.delivery.channel(&self.entry.queue), &REDRIVE);
+        let mut consumer = Consumer::of_node(&operations.delivery.state(&self.entry.queue), &REDRIVE);
         let until = Instant::now() + LIMIT;
         while self.result.moved < self.backlog && (self.selector.message_ids.is_empty() || !self.unseen.is_empty()) {
             let wanted = self.limit.min(self.backlog) - self.result.moved;
@@ -294,16 +294,18 @@ impl Redrive {
                 let reason = match peeked.standing {
                     _ if peeked.publish_time_ms > self.result.cutoff_ms => continue,
                     _ if schedule.due_ms_of(peeked).is_some() => "the message is scheduled; try again after its delivery time",
-                    Standing::Leased { .. } => "the message is in flight; try again after its ack deadline, or stop its consumer",
-                    Standing::Delayed { .. } => "the message is in backoff; try again when that has ended",
-                    Standing::Waiting if is_new => {
+                    DeliveryState::Leased { .. } => {
+                        "the message is in flight; try again after its ack deadline, or stop its consumer"
+                    }
+                    DeliveryState::Delayed { .. } => "the message is in backoff; try again when that has ended",
+                    DeliveryState::Waiting if is_new => {
                         new_keys.insert(peeked.message.ordering_key_hash());
                         continue;
                     }
-                    Standing::InLine if new_keys.contains(&peeked.message.ordering_key_hash()) => continue,
-                    Standing::InLine => "the message waits for an earlier one with its ordering key",
-                    Standing::Dead => "the message is being forwarded to this subscription's dead-letter topic",
-                    Standing::Waiting => "the message was not available during the redrive; try again",
+                    DeliveryState::InLine if new_keys.contains(&peeked.message.ordering_key_hash()) => continue,
+                    DeliveryState::InLine => "the message waits for an earlier one with its ordering key",
+                    DeliveryState::Dead => "the message is being forwarded to this subscription's dead-letter topic",
+                    DeliveryState::Waiting => "the message was not available during the redrive; try again",
                 };
                 self.result.fail(reason, 1);
             }

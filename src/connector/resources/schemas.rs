@@ -189,7 +189,7 @@ impl Resources {
     }
 
     async fn write_schema(&self, schema: &Schema, expect: Expect) -> Result<u64, EngineError> {
-        let body = record::serialize(schema).map_err(|e| EngineError::Damaged(e.to_string()))?;
+        let body = record::serialize(schema).map_err(|e| EngineError::Corrupt(e.to_string()))?;
         let name = schema.name.to_string();
         self.catalog.change(Change { kind: Kind::Schema, name, expect, body: Some(body), effect: Effect::None }).await
     }

@@ -20,7 +20,7 @@ use crate::{
             consumer::Wanted,
             profile::Profile,
             sink::{Limits, SerialSink, Supply},
-            subscription_state::Channel,
+            subscription_state::SubscriptionState,
         },
         export::is_cutover_record,
         observer::activity::Registration,
@@ -57,7 +57,7 @@ const ROW_PROFILE: Profile = Profile::delivering("bigquery", Cost { copies: 4, p
 pub(super) struct Exporter<const FILES: bool> {
     exports: Arc<Exports>,
     connector: Arc<Connector>,
-    channel: Arc<Channel>,
+    subscription: Arc<SubscriptionState>,
     stop: CancellationToken,
     touches: Throttle,
     state: Mutex<State>,
@@ -180,9 +180,9 @@ impl<const FILES: bool> SerialSink for Exporter<FILES> {
     }
 
     async fn close(&self) {
-        self.exports.findings.lock().remove(&self.channel.queue.incarnation);
+        self.exports.findings.lock().remove(&self.subscription.queue.incarnation);
         let Some((name, _)) = self.state.lock().await.checked.take() else { return };
-        let incarnation = self.channel.queue.incarnation;
+        let incarnation = self.subscription.queue.incarnation;
         let is_over = match self.connector.resources.read_stored(&name).await {
             Ok((stored, _)) => {
                 stored.subscription.incarnation != incarnation || stored.subscription.detached || stored.export.is_none()
@@ -211,7 +211,12 @@ impl State {
 }
 
 impl<const FILES: bool> Exporter<FILES> {
-    pub fn new(exports: &Arc<Exports>, connector: &Arc<Connector>, channel: &Arc<Channel>, stop: &CancellationToken) -> Self {
+    pub fn new(
+        exports: &Arc<Exports>,
+        connector: &Arc<Connector>,
+        subscription: &Arc<SubscriptionState>,
+        stop: &CancellationToken,
+    ) -> Self {
         let state = State {
             checked: None,
             check_at: Instant::now(),
@@ -232,11 +237,11 @@ impl<const FILES: bool> Exporter<FILES> {
         Self {
             exports: exports.clone(),
             connector: connector.clone(),
-            channel: channel.clone(),
+            subscription: subscription.clone(),
             stop: stop.clone(),
             touches: Throttle::default(),
             state: Mutex::new(state),
-            _consumer: channel.activity.connect(None, connector.engine().now_ms()),
+            _consumer: subscription.activity.connect(None, connector.engine().now_ms()),
         }
     }
 
@@ -307,7 +312,7 @@ impl<const FILES: bool> Exporter<FILES> {
         state.check_at = Instant::now() + state.retry.next_delay();
         // Reasons can differ with every try, so only a new kind of fault is reported at once.
         let is_new = state.status.fault.as_ref().is_none_or(|known| known.kind != fault.kind);
-        if !self.stop.is_cancelled() && (self.channel.warnings.is_due() || is_new) {
+        if !self.stop.is_cancelled() && (self.subscription.warnings.is_due() || is_new) {
             tracing::warn!(state = fault.kind.state(), reason = fault.reason, "the export is paused");
             state.status.fault = Some(fault);
         }
@@ -315,7 +320,7 @@ impl<const FILES: bool> Exporter<FILES> {
 
     async fn report(&self, state: &mut State) {
         if state.reported.as_ref() != Some(&state.status) && !self.stop.is_cancelled() {
-            match self.connector.resources.set_export_status(self.channel.queue.incarnation, &state.status).await {
+            match self.connector.resources.set_export_status(self.subscription.queue.incarnation, &state.status).await {
                 Ok(()) => state.reported = Some(state.status.clone()),
                 Err(error) => tracing::debug!(%error, "cannot store the status of the export"),
             }
@@ -329,7 +334,7 @@ impl<const FILES: bool> Exporter<FILES> {
         let (dataset, _) = config.dataset_and_table().unwrap_or_default();
         let mut findings = database.findings();
         findings.risks.iter_mut().for_each(|risk| risk.insert_str(0, &format!("the dataset {dataset} of an export: ")));
-        self.exports.findings.lock().insert(self.channel.queue.incarnation, findings);
+        self.exports.findings.lock().insert(self.subscription.queue.incarnation, findings);
     }
 
     /// Whether the open files must be written before they reach their own limits.

@@ -79,15 +79,15 @@ mod tests {
         let entry = rig.connector.resources.subscription(&rig.subscription("sub", |_| {}).await).await.unwrap();
         rig.publish(&["m"]).await;
         let delivery = &rig.connector.delivery;
-        let channel = delivery.channel(&entry.queue);
-        let mut consumer = Consumer::new(&channel, &PROFILE);
+        let state = delivery.state(&entry.queue);
+        let mut consumer = Consumer::new(&state, &PROFILE);
         let wanted = Wanted { messages: 1, bytes: 1000, deadline_ms: 10_000, max_inflight: 1 };
         let Ok(Found::Messages(batch)) = consumer.lease(delivery, &entry, wanted).await else { panic!("no messages") };
 
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(near)).await.unwrap();
         let body = Full::new(Bytes::from(text)).map_err(|never| -> BoxError { match never {} });
-        let request = http::Request::post("/").body(WhileLeased::new(body, Arc::new(Term::of(&channel, &batch)))).unwrap();
+        let request = http::Request::post("/").body(WhileLeased::new(body, Arc::new(Term::of(&state, &batch)))).unwrap();
         let _response = sender.send_request(request);
         rig.pass(delay);
         let _ = tokio::time::timeout(Duration::from_secs(1), connection).await;

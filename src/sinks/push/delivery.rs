@@ -25,7 +25,7 @@ use crate::{
             consumer::Wanted,
             profile::{BUFFERED_BYTES, Profile},
             sink::{Limits, Sink, Term},
-            subscription_state::Channel,
+            subscription_state::SubscriptionState,
         },
         observer::{
             activity::{CONNECT_ERROR, Registration},
@@ -81,7 +81,7 @@ pub struct Outside {
 pub(super) struct Endpoint {
     connector: Arc<Connector>,
     outside: Arc<Outside>,
-    channel: Arc<Channel>,
+    state: Arc<SubscriptionState>,
     pacing: Mutex<Pacing>,
     /// The latest valid URL, and its parsed form.
     target: Mutex<Option<(String, Arc<Target>)>>,
@@ -174,11 +174,11 @@ impl Sink for Endpoint {
 }
 
 impl Endpoint {
-    pub fn new(connector: Arc<Connector>, outside: Arc<Outside>, channel: &Arc<Channel>) -> Self {
+    pub fn new(connector: Arc<Connector>, outside: Arc<Outside>, state: &Arc<SubscriptionState>) -> Self {
         let (url, window, clock) = (String::new(), Window::default(), connector.delivery.clock_moves());
         let pacing = Mutex::new(Pacing { url, window, not_before: Instant::now(), held_until: Instant::now(), clock });
-        let registration = channel.activity.connect(None, connector.engine().now_ms());
-        Self { connector, outside, channel: channel.clone(), pacing, target: Mutex::default(), _registration: registration }
+        let registration = state.activity.connect(None, connector.engine().now_ms());
+        Self { connector, outside, state: state.clone(), pacing, target: Mutex::default(), _registration: registration }
     }
 
     /// The error says why nothing may be sent to this URL.
@@ -205,7 +205,7 @@ impl Endpoint {
 
     /// Returns `None` for a failed delivery attempt.
     async fn push(&self, entry: &SubscriptionEntry, leased: Leased, permit: Permit, term: &Arc<Term>) -> Option<Sent> {
-        let (name, meter) = (&entry.subscription.name, &self.channel.meter);
+        let (name, meter) = (&entry.subscription.name, &self.state.meter);
         let trace = self.connector.tracer().and_then(|tracer| {
             let trace = tracer.start(None, Operation::PUSH, name.project(), name.id(), [Origin::of(&leased.message)])?;
             Some((trace, facts(&leased.message, leased.delivery_attempt)))
@@ -221,8 +221,8 @@ impl Endpoint {
         meter.push_latency.observe(began.elapsed());
         meter.pushed(pushed.as_ref().map_or_else(|failed| failed.answer, |_| PushAnswer::Acknowledged));
         let Err(Failed { answer, status, why, is_denied }) = pushed else { return Some(Sent::Acknowledged) };
-        self.channel.activity.push_failed(entry.version, answer, status, &why, self.connector.engine().now_ms());
-        if self.channel.warnings.is_due() {
+        self.state.activity.push_failed(entry.version, answer, status, &why, self.connector.engine().now_ms());
+        if self.state.warnings.is_due() {
             tracing::warn!(subscription = %name, "pushes fail: {why}");
         } else {
             tracing::debug!(subscription = %name, "a push failed: {why}");

@@ -1,6 +1,6 @@
 //! The form of a schema. Editing commits a new revision.
 
-use super::{Action, Current, Editable, Failure, Field, Form, Problem, Visit};
+use super::{Action, Context, Current, Editable, Failure, Field, Form, Problem};
 use crate::{
     audit::method,
     auth::Requirements,
@@ -37,8 +37,8 @@ impl Editable for SchemaView {
         Ok(connector.resources.get_schema(name, Detail::Full).await?)
     }
 
-    async fn save(visit: &Visit, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
-        let connector = &visit.connector;
+    async fn save(context: &Context, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
+        let connector = &context.connector;
         let name = SchemaName::parse(name)?;
         let chosen = if form.choice("type")? == 0 { SchemaType::Avro } else { SchemaType::ProtocolBuffer };
         let kind = Some(current.map_or(chosen, |current| current.resource.kind));
@@ -46,7 +46,7 @@ impl Editable for SchemaView {
         match current {
             Some(current) => connector.resources.commit_schema_at(&name, draft, Some(current.version)).await?,
             None => {
-                let _creating = visit.requester()?.admit(&Requirements::create(Kind::Schema, name.as_str())).await?;
+                let _creating = context.requester()?.admit(&Requirements::create(Kind::Schema, name.as_str())).await?;
                 connector.resources.create_schema(&format!("projects/{}", name.project()), name.id(), draft).await?
             }
         };

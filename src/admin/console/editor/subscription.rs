@@ -1,6 +1,6 @@
 //! The form of a subscription.
 
-use super::{Action, Current, Editable, Failure, Field, Form, Problem, Role, Visit, export};
+use super::{Action, Context, Current, Editable, Failure, Field, Form, Problem, Role, export};
 use crate::{
     audit::{Record, method},
     auth::Requirements,
@@ -55,21 +55,21 @@ impl Editable for Stored {
         fields
     }
 
-    fn creation(visit: &Visit, name: &str, form: &Form) -> Record {
+    fn creation(context: &Context, name: &str, form: &Form) -> Record {
         let topic: Option<TopicName> = form.resource("topic", form.text("project")).unwrap_or_default();
-        visit.record(Self::CREATE, name).with_topic(topic.as_ref().map_or("", TopicName::as_str))
+        context.record(Self::CREATE, name).with_topic(topic.as_ref().map_or("", TopicName::as_str))
     }
 
     async fn read(connector: &Connector, name: &str) -> Result<Self, Failure> {
         Ok(connector.resources.read_stored(&SubscriptionName::parse(name)?).await?.0)
     }
 
-    async fn save(visit: &Visit, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
+    async fn save(context: &Context, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
         let (name, stored) = (SubscriptionName::parse(name)?, current.map(|current| &current.resource));
         let draft = draft(&name, form, stored.map(|stored| &stored.subscription))?;
         let export = export::parse(form, stored.map(|stored| &stored.export))?;
 
-        let (resources, requester) = (&visit.connector.resources, visit.requester()?);
+        let (resources, requester) = (&context.connector.resources, context.requester()?);
         let saved = if let Some(current) = current {
             let mask = form.update_mask();
             requester.check(&Requirements::update_subscription(&draft, &mask)).await?;
@@ -84,8 +84,10 @@ impl Editable for Stored {
         };
 
         match saved {
-            Ok(saved) => saved.map(drop).map_err(|rejection| export::rejected(form, rejection, visit.access.sees_installation())),
-            Err(error) => Err(explain_missing(visit, form, name.project(), error).await),
+            Ok(saved) => {
+                saved.map(drop).map_err(|rejection| export::rejected(form, rejection, context.access.sees_installation()))
+            }
+            Err(error) => Err(explain_missing(context, form, name.project(), error).await),
         }
     }
 
@@ -95,12 +97,12 @@ impl Editable for Stored {
 }
 
 /// The error names only an ID, which both topics of the form can have.
-async fn explain_missing(visit: &Visit, form: &Form, project: &str, error: ConnectorError) -> Problem {
+async fn explain_missing(context: &Context, form: &Form, project: &str, error: ConnectorError) -> Problem {
     for field in ["topic", "dead_letter_topic"] {
         let topic: Option<TopicName> = form.resource(field, project).unwrap_or_default();
         if let Some(topic) = topic
             && error == ConnectorError::not_found(&topic)
-            && visit.connector.resources.read_stored_topic(&topic).await.is_err()
+            && context.connector.resources.read_stored_topic(&topic).await.is_err()
         {
             return Problem::from(error).reworded(field, form.label(field), &format!("{topic} does not exist"));
         }

@@ -1,6 +1,6 @@
 //! The form of a topic.
 
-use super::{Action, Current, Editable, Failure, Field, Form, Problem, Role, Visit};
+use super::{Action, Context, Current, Editable, Failure, Field, Form, Problem, Role};
 use crate::{
     audit::method,
     auth::Requirements,
@@ -51,15 +51,15 @@ impl Editable for TopicView {
     }
 
     /// A topic does not follow a schema that was created again, until its settings are set again.
-    async fn prepare(&self, visit: &Visit, form: &mut Form) {
+    async fn prepare(&self, context: &Context, form: &mut Form) {
         let Some(settings) = self.topic.schema_settings.as_ref().filter(|_| self.schema_deleted) else { return };
 
         // Other changes must remain possible while the schema cannot be attached.
         let schema = settings.schema.as_str();
         let is_renewed = form.update_mask().is_empty()
-            || visit.is_browser()
-                && visit.access.held(schema).await.contains(Permission::SchemasAttach)
-                && visit.connector.resources.get_schema(schema, Detail::Basic).await.is_ok();
+            || context.is_browser()
+                && context.access.held(schema).await.contains(Permission::SchemasAttach)
+                && context.connector.resources.get_schema(schema, Detail::Basic).await.is_ok();
 
         if let Some(field) = form.fields.iter_mut().find(|field| field.name == "schema") {
             field.is_renewed = is_renewed;
@@ -72,7 +72,7 @@ impl Editable for TopicView {
         Ok(connector.resources.get_topic(&TopicName::parse(name)?).await?.view)
     }
 
-    async fn save(visit: &Visit, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
+    async fn save(context: &Context, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
         form.check_requires(&["encoding", "first_revision_id", "last_revision_id"], "schema")?;
         let encoding = if form.choice("encoding")? == 0 { Encoding::Json } else { Encoding::Binary };
         let schema: Option<SchemaName> = form.resource("schema", TopicName::parse(name)?.project())?;
@@ -90,7 +90,7 @@ impl Editable for TopicView {
             ..TopicDraft::default()
         };
 
-        let (resources, requester) = (&visit.connector.resources, visit.requester()?);
+        let (resources, requester) = (&context.connector.resources, context.requester()?);
         let saved = if let Some(current) = current {
             let mask = form.update_mask();
             requester.check(&Requirements::update_topic(&draft, &mask)).await?;

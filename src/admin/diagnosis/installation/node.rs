@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::{
     admin::{Admin, metrics::process},
-    broker::{Measure, MeasureValue},
+    broker::{Metric, MetricValue},
     connector::{
         Connector,
         diagnosis::{
@@ -51,23 +51,23 @@ pub(super) fn broker_full(evidence: String) -> NodeFinding {
 }
 
 /// The value of a counter or a gauge of the engine, unless it is 0.
-fn raised(measures: &[Measure], name: &str) -> Option<u64> {
-    let value = match measures.iter().find(|measure| measure.name == name)?.value {
-        MeasureValue::Counter(value) => value,
-        MeasureValue::Gauge(value) => value as u64,
-        MeasureValue::Histogram(_) => 0,
+fn raised(metrics: &[Metric], name: &str) -> Option<u64> {
+    let value = match metrics.iter().find(|measure| measure.name == name)?.value {
+        MetricValue::Counter(value) => value,
+        MetricValue::Gauge(value) => value as u64,
+        MetricValue::Histogram(_) => 0,
     };
     (value > 0).then_some(value)
 }
 
 fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
     let engine = connector.engine();
-    let measures = engine.measures();
+    let metrics = engine.metrics();
 
     let full =
-        raised(&measures, "short_of_space").map(|_| broker_full(format!("the {} broker is full", engine.capabilities().name)));
-    let corrupt = raised(&measures, "corrupt_records_total").map(|records| count(records, "corrupt record"));
-    let stale = raised(&measures, "stale_sentinels").map(|sentinels| count(sentinels, "unreachable Sentinel"));
+        raised(&metrics, "short_of_space").map(|_| broker_full(format!("the {} broker is full", engine.capabilities().name)));
+    let corrupt = raised(&metrics, "corrupt_records_total").map(|records| count(records, "corrupt record"));
+    let stale = raised(&metrics, "stale_sentinels").map(|sentinels| count(sentinels, "unreachable Sentinel"));
     // An emulator is not meant to keep anything.
     let risks = if connector.config().emulator { Default::default() } else { connector.resources.durability_risks() };
     let risk_severity = if connector.resources.has_durability_objection() { State::Error } else { State::Warning };

@@ -2,7 +2,7 @@
 
 use tonic::metadata::MetadataMap;
 
-use crate::{api::proto::pubsub::StreamingPullRequest, connector::session::EmptyResponse, rules::client_library::Reader};
+use crate::{api::proto::pubsub::StreamingPullRequest, connector::session::EmptyResponse, rules::client_library::ClientLibrary};
 
 /// gRPC's C core accepts 8 KiB of metadata by default, in base64. Beyond that, its caller sees another error.
 const C_CORE_LIST_BYTES: usize = 5 << 10;
@@ -85,7 +85,7 @@ impl Library {
 }
 
 /// Tells the libraries' subscribers from their generated clients, which leave receipts to the application.
-pub(super) fn reader(metadata: &MetadataMap, first: &StreamingPullRequest) -> Reader {
+pub(super) fn reader(metadata: &MetadataMap, first: &StreamingPullRequest) -> ClientLibrary {
     let tokens = header(metadata, "x-goog-api-client");
     let has = |name: &str| tokens.split(' ').any(|token| token.split('/').next() == Some(name));
 
@@ -97,15 +97,15 @@ pub(super) fn reader(metadata: &MetadataMap, first: &StreamingPullRequest) -> Re
     let is_java = has("gl-java") || header(metadata, "user-agent").contains("grpc-java");
 
     let marks = [
-        (Reader::NodeJs, is_node && is_uuid),
-        (Reader::NodeJs5, is_node && first.client_id.is_empty()),
-        (Reader::Go, has("gl-go") && has("gccl")),
-        (Reader::Ruby, has("gl-ruby") && has("gccl")),
-        (Reader::Rust, has("gl-rust") && has("gccl")),
-        (Reader::Java, is_java && is_uuid && is_routed),
-        (Reader::Python, has("gl-python") && is_uuid && is_routed),
-        (Reader::PythonOrGenerated, has("gl-python") && is_uuid),
-        (Reader::CSharp, has("gl-dotnet")),
+        (ClientLibrary::NodeJs, is_node && is_uuid),
+        (ClientLibrary::NodeJs5, is_node && first.client_id.is_empty()),
+        (ClientLibrary::Go, has("gl-go") && has("gccl")),
+        (ClientLibrary::Ruby, has("gl-ruby") && has("gccl")),
+        (ClientLibrary::Rust, has("gl-rust") && has("gccl")),
+        (ClientLibrary::Java, is_java && is_uuid && is_routed),
+        (ClientLibrary::Python, has("gl-python") && is_uuid && is_routed),
+        (ClientLibrary::PythonOrGenerated, has("gl-python") && is_uuid),
+        (ClientLibrary::CSharp, has("gl-dotnet")),
     ];
     marks.into_iter().find_map(|(reader, is_marked)| is_marked.then_some(reader)).unwrap_or_default()
 }
@@ -138,21 +138,21 @@ mod tests {
     fn a_subscriber_is_told_from_its_generated_client() {
         let uuid = "0e5ac2d4-7a53-4c0b-9d3e-1f6f0b1c2d3e";
         for (agent, tokens, client_id, is_routed, expected) in [
-            ("grpc-node-js/1.14", "", uuid, false, Reader::NodeJs),
-            ("grpc-node-js/1.14", "", "", false, Reader::NodeJs5),
-            ("grpc-node-js/1.14", "", "worker", false, Reader::Other),
-            ("grpc-node-js/1.14", "gl-node/20 gapic/6.3", uuid, false, Reader::Other),
-            ("grpc-go/1.71", "gl-go/1.24 gccl/2.9 gapic/2.9", uuid, true, Reader::Go),
-            ("grpc-go/1.71", "gl-go/1.24 gapic/2.9", uuid, true, Reader::Other),
-            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", uuid, true, Reader::Python),
-            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", uuid, false, Reader::PythonOrGenerated),
-            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", "worker", true, Reader::Other),
-            ("grpc-java-netty/1.76", "", uuid, true, Reader::Java),
-            ("grpc-java-netty/1.76", "gl-java/17 gapic/1.160", uuid, false, Reader::Other),
-            ("grpc-ruby/1.51", "gl-ruby/3.1 gccl/3.4", uuid, true, Reader::Ruby),
-            ("grpc-ruby/1.51", "gl-ruby/3.1 gapic/1.14", uuid, false, Reader::Other),
-            ("tonic/0.14", "gl-rust/1.90 gccl/1.7", uuid, true, Reader::Rust),
-            ("grpc-dotnet/2.71", "gl-dotnet/8.0 gapic/3.36", "", false, Reader::CSharp),
+            ("grpc-node-js/1.14", "", uuid, false, ClientLibrary::NodeJs),
+            ("grpc-node-js/1.14", "", "", false, ClientLibrary::NodeJs5),
+            ("grpc-node-js/1.14", "", "worker", false, ClientLibrary::Other),
+            ("grpc-node-js/1.14", "gl-node/20 gapic/6.3", uuid, false, ClientLibrary::Other),
+            ("grpc-go/1.71", "gl-go/1.24 gccl/2.9 gapic/2.9", uuid, true, ClientLibrary::Go),
+            ("grpc-go/1.71", "gl-go/1.24 gapic/2.9", uuid, true, ClientLibrary::Other),
+            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", uuid, true, ClientLibrary::Python),
+            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", uuid, false, ClientLibrary::PythonOrGenerated),
+            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", "worker", true, ClientLibrary::Other),
+            ("grpc-java-netty/1.76", "", uuid, true, ClientLibrary::Java),
+            ("grpc-java-netty/1.76", "gl-java/17 gapic/1.160", uuid, false, ClientLibrary::Other),
+            ("grpc-ruby/1.51", "gl-ruby/3.1 gccl/3.4", uuid, true, ClientLibrary::Ruby),
+            ("grpc-ruby/1.51", "gl-ruby/3.1 gapic/1.14", uuid, false, ClientLibrary::Other),
+            ("tonic/0.14", "gl-rust/1.90 gccl/1.7", uuid, true, ClientLibrary::Rust),
+            ("grpc-dotnet/2.71", "gl-dotnet/8.0 gapic/3.36", "", false, ClientLibrary::CSharp),
         ] {
             let mut metadata = MetadataMap::new();
             metadata.insert("user-agent", agent.parse().unwrap());
@@ -162,7 +162,7 @@ mod tests {
             }
 
             let first = StreamingPullRequest { client_id: client_id.into(), ..Default::default() };
-            assert_ne!(reader(&metadata, &first), Reader::NodeJs, "without a deadline");
+            assert_ne!(reader(&metadata, &first), ClientLibrary::NodeJs, "without a deadline");
 
             metadata.insert("grpc-timeout", "1800S".parse().unwrap());
             assert_eq!(reader(&metadata, &first), expected, "{agent} {tokens} {client_id}");

@@ -25,7 +25,7 @@ impl Gate {
         self.authorize(caller, request).await?;
 
         let project = request.subscription().split('/').nth(1).unwrap_or_default();
-        if self.guard.meter().try_charge_request(project) {
+        if self.guard.quotas().try_charge_request(project) {
             return Ok(());
         }
         Box::pin(self.admit_over_quota(caller, request)).await

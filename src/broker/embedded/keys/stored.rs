@@ -69,7 +69,7 @@ impl StoredKeys {
 /// Returns the keys, and whether the first copy had them.
 fn read_page(volume: &Volume, directory: &Path, copies: [Location; 2]) -> Result<Option<(SharedKeys, bool)>, LogError> {
     let read = |location| match log::read_body(volume, directory, &Stamps::default(), location) {
-        Err(LogError::Damaged(_)) => Ok(None),
+        Err(LogError::Corrupt(_)) => Ok(None),
         other => other.map(|bytes| postcard::from_bytes(&bytes).ok()),
     };
     let [first, second] = copies;

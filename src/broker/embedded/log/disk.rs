@@ -220,14 +220,14 @@ impl Disk {
     fn segment_of(&self, location: Location) -> Result<Arc<Segment>, LogError> {
         let segment = self.shared.segments.read().get(&location.segment).cloned();
         let Some(segment) = segment else {
-            return Err(LogError::Damaged(format!("segment {} is not in the log", location.segment)));
+            return Err(LogError::Corrupt(format!("segment {} is not in the log", location.segment)));
         };
 
         let end = u64::from(location.offset) + u64::from(location.length);
         if end > u64::from(segment.capacity()) || location.offset < FIRST_FRAME {
             let Location { offset, length, .. } = location;
             let file = segment.display();
-            return Err(LogError::Damaged(format!("{file}: no body of {length} bytes can lie at offset {offset}")));
+            return Err(LogError::Corrupt(format!("{file}: no body of {length} bytes can lie at offset {offset}")));
         }
         Ok(segment)
     }

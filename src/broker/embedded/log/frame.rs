@@ -69,7 +69,7 @@ pub(super) struct SegmentHeader {
 /// Why a segment's header can't be used.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
-    Damaged,
+    Corrupt,
     Newer(u32),
 }
 
@@ -96,7 +96,7 @@ impl SegmentHeader {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         if bytes.len() < SEGMENT_HEADER || &bytes[..8] != SEGMENT_MAGIC {
-            return Err(HeaderError::Damaged);
+            return Err(HeaderError::Corrupt);
         }
         // A newer format may keep its checksum elsewhere, so the version comes first.
         let version = u32_at(bytes, 8);
@@ -104,7 +104,7 @@ impl SegmentHeader {
             return Err(HeaderError::Newer(version));
         }
         if !(1..=VERSION).contains(&version) || crc32c(&bytes[..28]) != u32_at(bytes, 28) {
-            return Err(HeaderError::Damaged);
+            return Err(HeaderError::Corrupt);
         }
         Ok(Self { number: u32_at(bytes, 12), stamp: u64_at(bytes, 16), capacity: u32_at(bytes, 24) })
     }
@@ -403,7 +403,7 @@ mod tests {
         for at in [0, 12, 16, 24, 28] {
             let mut damaged = bytes;
             damaged[at] ^= 1;
-            assert_eq!(SegmentHeader::decode(&damaged), Err(HeaderError::Damaged), "byte {at}");
+            assert_eq!(SegmentHeader::decode(&damaged), Err(HeaderError::Corrupt), "byte {at}");
         }
     }
 }

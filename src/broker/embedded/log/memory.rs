@@ -190,7 +190,7 @@ impl State {
         if length == 0 {
             return Ok(Bytes::new());
         }
-        let damaged = |text: &str| LogError::Damaged(format!("segment {segment} of the log in memory {text}"));
+        let damaged = |text: &str| LogError::Corrupt(format!("segment {segment} of the log in memory {text}"));
         let data = &self.segments.get(&segment).ok_or_else(|| damaged("is not there"))?.data;
         let range = offset as usize..offset as usize + length as usize;
         if range.end > data.len() {

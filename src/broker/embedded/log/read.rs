@@ -73,7 +73,7 @@ impl Disk {
             let Some(last) = members.last() else { continue };
             let fetched = match self.readable(*last).await {
                 Ok(segment) => Ok((Bytes::from(self.fetch(&segment, &group).await?), segment)),
-                Err(error @ LogError::Damaged(_)) => Err(error),
+                Err(error @ LogError::Corrupt(_)) => Err(error),
                 Err(error) => return Err(error),
             };
             for location in members {
@@ -112,7 +112,7 @@ fn checked(segment: &Segment, bytes: &Bytes, location: &Location, from: u32) -> 
     let body = bytes.slice(start..start + location.length as usize);
     if u32_at(bytes, start - BODY_OVERHEAD) != body_checksum(segment.stamp, &body) {
         let (file, offset) = (segment.display(), location.offset);
-        return Err(LogError::Damaged(format!("{file} is corrupt at offset {offset}: a message of {} bytes", location.length)));
+        return Err(LogError::Corrupt(format!("{file} is corrupt at offset {offset}: a message of {} bytes", location.length)));
     }
     Ok(body)
 }
@@ -145,10 +145,10 @@ impl Stamps {
 /// Reads one body without an open log, which replay needs.
 ///
 /// # Errors
-/// [`LogError::Damaged`] if it is corrupt or missing, [`LogError::Unavailable`] for an I/O error that may be transient.
+/// [`LogError::Corrupt`] if it is corrupt or missing, [`LogError::Unavailable`] for an I/O error that may be transient.
 pub(crate) fn read_body(volume: &Volume, directory: &Path, stamps: &Stamps, location: Location) -> Result<Bytes, LogError> {
     let (path, offset) = (segment_path(directory, location.segment), location.offset);
-    let corrupt = || LogError::Damaged(format!("{} is corrupt at offset {offset}", path.display()));
+    let corrupt = || LogError::Corrupt(format!("{} is corrupt at offset {offset}", path.display()));
     let (mut header, mut bytes) = ([0; SEGMENT_HEADER], vec![0; BODY_OVERHEAD + location.length as usize]);
     let read = volume.fs.open(&path).and_then(|file| {
         file.read_exact_at(&mut header, 0)?;

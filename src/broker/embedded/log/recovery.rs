@@ -64,7 +64,7 @@ fn failed(directory: &Directory) -> impl Fn(io::Error) -> LogError {
 
 fn unsupported(segment: &Segment, format: u32, advice: &str) -> LogError {
     let detail = format!("{} has format {format}, and this release reads formats up to {VERSION}{advice}", segment.display());
-    LogError::Damaged(EngineError::UnsupportedVersion(detail).to_string())
+    LogError::Corrupt(EngineError::UnsupportedVersion(detail).to_string())
 }
 
 struct Scan<'a> {

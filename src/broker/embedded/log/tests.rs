@@ -159,7 +159,7 @@ fn wait_until(what: &str, condition: impl Fn() -> bool) {
 
 fn damage(result: Result<(Arc<Log>, Vec<Record>), LogError>) -> String {
     match result {
-        Err(LogError::Damaged(text)) => text,
+        Err(LogError::Corrupt(text)) => text,
         Err(other) => panic!("another error: {other}"),
         Ok((_, records)) => panic!("accepted with {} records", records.len()),
     }

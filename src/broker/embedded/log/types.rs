@@ -104,7 +104,7 @@ pub(crate) enum LogError {
     Full(String),
     /// What is stored is not what was written, is not all there, or has a newer format. Names the file and the offset.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The log can't be opened, or can't write at the moment or any more. A refused append changed nothing; a record
     /// whose wait ended like this may still get through.
     #[error("{0}")]

@@ -110,7 +110,7 @@ impl Volume {
     /// Records corruption that only a repair may continue after, because the operator may prefer to restore the file.
     pub fn tolerate(&self, damage: Damage) -> Result<(), LogError> {
         if !self.salvage {
-            return Err(LogError::Damaged(format!("{damage}. Run `landline repair` to see what can be recovered")));
+            return Err(LogError::Corrupt(format!("{damage}. Run `landline repair` to see what can be recovered")));
         }
         self.report(damage);
         Ok(())

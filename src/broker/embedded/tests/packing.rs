@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::{paging::number, *};
 use crate::broker::{
-    QueueConfig, Standing,
+    DeliveryState, QueueConfig,
     conformance::Shorthand,
     engine::bulk::{Attempts, Bulk, Scope},
     queue::Packing,
@@ -38,7 +38,7 @@ impl Rig {
         self.broker.shared.state.lock().limits.delivery
     }
 
-    async fn standings(&self, queue: &QueueRef, from: u64, max_messages: usize) -> Vec<(Standing, u32)> {
+    async fn standings(&self, queue: &QueueRef, from: u64, max_messages: usize) -> Vec<(DeliveryState, u32)> {
         let request = PeekRequest { queue: queue.clone(), from, max_messages, max_bytes: u64::MAX };
         self.broker.peeked(request).await.unwrap().messages.iter().map(|peeked| (peeked.standing, peeked.failures)).collect()
     }
@@ -131,9 +131,9 @@ async fn peek_shows_which_message_of_a_long_key_is_next() {
     assert_eq!(rig.drain_numbers(&queue).await.len(), 1020);
     rig.ack(&queue, &first).await;
     let rest = rig.pull(&queue, 9).await;
-    assert_eq!(rig.standings(&queue, 1030, 2).await, [(Standing::InLine, 0); 2]);
+    assert_eq!(rig.standings(&queue, 1030, 2).await, [(DeliveryState::InLine, 0); 2]);
     rig.ack(&queue, &rest).await;
-    assert_eq!(rig.standings(&queue, 1030, 2).await, [(Standing::Waiting, 0), (Standing::InLine, 0)]);
+    assert_eq!(rig.standings(&queue, 1030, 2).await, [(DeliveryState::Waiting, 0), (DeliveryState::InLine, 0)]);
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn fresh_messages_flow_behind_many_in_backoff() {
     assert_eq!(rig.modify(&queue, &last[..1], 0).await, [Outcome::Done], "a nack may be repeated");
     assert_eq!(rig.ack(&queue, &last[..1]).await, [Outcome::Invalid]);
     let until_ms = START_MS + BACKOFF_MS + 1000;
-    assert_eq!(rig.standings(&queue, 2999, 1).await, [(Standing::Delayed { until_ms }, 1)]);
+    assert_eq!(rig.standings(&queue, 2999, 1).await, [(DeliveryState::Delayed { until_ms }, 1)]);
     for checkpoint in [false, true] {
         if checkpoint {
             rig.checkpoint();
@@ -212,7 +212,7 @@ async fn a_backup_has_the_attempts_of_packed_messages() {
     }
     import.finish().await.unwrap();
     assert!(attempts == [Attempts { failures: 1, counted: 1, dead: false }; 2000]);
-    assert!(target.standings(&queue, 0, 2000).await == [(Standing::Waiting, 1); 2000]);
+    assert!(target.standings(&queue, 0, 2000).await == [(DeliveryState::Waiting, 1); 2000]);
     assert!(target.delivery_bytes() < 32 << 10, "{}", target.delivery_bytes());
 }
 

@@ -9,8 +9,8 @@ use tokio::{
 
 use super::journal::Revision;
 use crate::broker::{
-    AckOrder, Change, DeadlineChange, Deferral, Demand, EngineError, Filter, LeaseState, LeaseToken, Listing, Outcome,
-    PeekRequest, QueueStats, ScheduleStats, SeekTarget, Session, Standing, UnreadAction, Urgency,
+    AckOrder, Change, DeadlineChange, Deferral, DeliveryState, Demand, EngineError, Filter, LeaseState, LeaseToken, Listing,
+    Outcome, PeekRequest, QueueStats, ScheduleStats, SeekTarget, Session, UnreadAction, Urgency,
     engine::cutoff::{Extent, Reach},
     postgres::log::{Selection, hints::Hint, verdicts::Rejected},
     queue::SeqSet,
@@ -23,7 +23,7 @@ pub type Mailbox = mpsc::UnboundedSender<Message>;
 pub type Attempt = (LeaseToken, u32);
 
 /// The position, state and failed deliveries of some messages, and the position to continue from.
-pub type Page = (Selection<(u64, Standing, u32)>, Option<u64>);
+pub type Page = (Selection<(u64, DeliveryState, u32)>, Option<u64>);
 
 /// Whether a node has a consumer waiting on a queue.
 #[derive(Clone, Copy, PartialEq, Eq)]

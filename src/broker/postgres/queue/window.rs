@@ -16,7 +16,7 @@ pub use self::{decisions::fingerprint, spilling::Traces};
 use super::journal::Loaded;
 use crate::{
     broker::{
-        QueueConfig, QueueStats, Standing,
+        DeliveryState, QueueConfig, QueueStats,
         postgres::log::Address,
         queue::{
             Effects, Location, Need, Queue, StoredDeferred, StoredQueue,
@@ -222,7 +222,7 @@ impl Window {
     }
 
     /// At least the first `count` unacknowledged messages from a log position on: address, length, state and failed deliveries.
-    pub fn peek(&mut self, position: u64, count: usize) -> Vec<(Address, u32, Standing, u32)> {
+    pub fn peek(&mut self, position: u64, count: usize) -> Vec<(Address, u32, DeliveryState, u32)> {
         let reached = |sequence: &u64| {
             self.traces.published_ms(*sequence).is_none() && self.address(*sequence).is_some_and(|at| at.position >= position)
         };
@@ -247,7 +247,7 @@ impl Window {
     }
 
     /// The state of a message after the window.
-    pub fn standing_of_next(&self, key: u64) -> Standing {
+    pub fn standing_of_next(&self, key: u64) -> DeliveryState {
         self.queue.standing_of_next(key)
     }
 }

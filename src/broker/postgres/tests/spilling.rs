@@ -2,7 +2,7 @@
 
 use super::{pair::Rig, *};
 use crate::broker::{
-    Standing,
+    DeliveryState,
     conformance::Shorthand,
     engine::bulk::{Bulk, Scope},
 };
@@ -83,7 +83,7 @@ async fn a_blocked_key_blocks_only_itself_and_drains_in_order() {
         peek_all(&rig, &queue).await[1..]
             .iter()
             .map(|at| (at.sequence as usize, at.standing))
-            .eq(hot.iter().map(|at| (*at, Standing::InLine)))
+            .eq(hot.iter().map(|at| (*at, DeliveryState::InLine)))
     );
 
     rig.snapshot(9, &queue).await;

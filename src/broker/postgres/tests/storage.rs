@@ -1,7 +1,7 @@
 //! What is stored and for how long, and what reading it costs.
 
 use super::*;
-use crate::broker::{Standing, conformance::Shorthand};
+use crate::broker::{DeliveryState, conformance::Shorthand};
 
 const OLD_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM landline.chunks, landline.journal";
 
@@ -177,7 +177,9 @@ async fn a_backlog_is_counted_sought_and_snapshotted_without_being_loaded() {
     }
     assert!(number(&server, "SELECT sum(length(entry)) + sum(length(checkpoint)) FROM landline.journal") < 10_000);
     let page = rig.broker.peeked(PeekRequest { queue: all, from: 998, max_messages: 4, max_bytes: u64::MAX }).await.unwrap();
-    assert!(page.messages.iter().map(|seen| (seen.sequence, seen.standing)).eq((998..1002).map(|at| (at, Standing::Waiting))));
+    assert!(
+        page.messages.iter().map(|seen| (seen.sequence, seen.standing)).eq((998..1002).map(|at| (at, DeliveryState::Waiting)))
+    );
     assert_eq!(page.next, Some(1002));
 }
 

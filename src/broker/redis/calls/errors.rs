@@ -32,7 +32,7 @@ impl From<Failure> for EngineError {
             Failure::Unsent(text) | Failure::Lost(text) => Self::Unavailable(text),
             Failure::Refused(code, text) => match code.as_str() {
                 "LLGONE" => Self::Gone,
-                "LLCORRUPT" => Self::Damaged(text),
+                "LLCORRUPT" => Self::Corrupt(text),
                 "LLFULL" => Self::Full(text),
                 "LLSTALE" => Self::Stale,
                 "LLCONFLICT" => Self::Conflict(text.trim().parse().unwrap_or(0)),

@@ -7,7 +7,7 @@ use redis::Cmd;
 
 use super::{Argument, NEVER, Response, Updated, Values, call, record, response};
 use crate::broker::{
-    EngineError, Standing,
+    DeliveryState, EngineError,
     redis::codec::{FLAG_GIVEN, Reader, Set, Stored},
 };
 
@@ -265,7 +265,7 @@ pub struct PeekedChunk {
     pub stored: Stored,
     pub set: Set,
     /// The delivery state and the failed deliveries of each message in the set.
-    pub states: Vec<(Standing, u32)>,
+    pub states: Vec<(DeliveryState, u32)>,
 }
 
 impl Response for PeekedChunk {
@@ -279,11 +279,11 @@ impl Response for PeekedChunk {
         let mut states = Vec::with_capacity(count.into());
         for _ in 0..count {
             let standing = match (from.u8()?, from.u64()?) {
-                (b'L', deadline_at_ms) => Standing::Leased { deadline_at_ms },
-                (b'D', until_ms) => Standing::Delayed { until_ms },
-                (b'N', _) => Standing::InLine,
-                (b'X', _) => Standing::Dead,
-                _ => Standing::Waiting,
+                (b'L', deadline_at_ms) => DeliveryState::Leased { deadline_at_ms },
+                (b'D', until_ms) => DeliveryState::Delayed { until_ms },
+                (b'N', _) => DeliveryState::InLine,
+                (b'X', _) => DeliveryState::Dead,
+                _ => DeliveryState::Waiting,
             };
             states.push((standing, from.u16()?.into()));
         }

@@ -316,7 +316,7 @@ pub fn set_unfinished_payload(topic: &str, part: &Part) -> Cmd {
 /// What another node needs to finish a publish, in addition to the payload.
 pub fn encode_targets(append: &Append) -> Result<Vec<u8>, EngineError> {
     let targets: Vec<_> = append.targets.iter().map(|target| (&target.queue, &target.filtered)).collect();
-    postcard::to_allocvec(&(append.messages.len(), targets)).map_err(|error| EngineError::Damaged(error.to_string()))
+    postcard::to_allocvec(&(append.messages.len(), targets)).map_err(|error| EngineError::Corrupt(error.to_string()))
 }
 
 /// Reverses `encode_chunk` for a chunk that leaves nothing out.

@@ -20,7 +20,7 @@ pub struct Values(std::vec::IntoIter<Value>);
 
 /// Does not quote the value, which could be a payload.
 pub(super) fn unexpected(wanted: &str) -> EngineError {
-    EngineError::Damaged(format!("unexpected response from Redis: expected {wanted}"))
+    EngineError::Corrupt(format!("unexpected response from Redis: expected {wanted}"))
 }
 
 impl Values {

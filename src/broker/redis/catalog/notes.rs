@@ -29,11 +29,11 @@ impl Note {
     /// Reads one as it is stored.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`].
+    /// [`EngineError::Corrupt`].
     pub fn read(stored: &[u8]) -> Result<Self, EngineError> {
         let stored = stored.strip_prefix(&[SHARING_NOTE]).unwrap_or(stored);
         let (note, rest) = postcard::take_from_bytes::<Self>(stored.strip_prefix(&[COLOCATED_NOTE]).unwrap_or(stored))
-            .map_err(|e| EngineError::Damaged(format!("cannot decode the intent record of a change: {e}")))?;
+            .map_err(|e| EngineError::Corrupt(format!("cannot decode the intent record of a change: {e}")))?;
 
         let topic = (!rest.is_empty()).then(|| String::from_utf8_lossy(rest).into_owned());
         Ok(Self { topic, ..note })
@@ -42,7 +42,7 @@ impl Note {
     pub fn encode(&self, is_colocated: bool) -> Result<Vec<u8>, EngineError> {
         let prefix = if is_colocated { vec![COLOCATED_NOTE] } else { Vec::new() };
         let mut encoded =
-            postcard::to_extend(self, prefix).map_err(|e| EngineError::Damaged(format!("an effect can't be encoded: {e}")))?;
+            postcard::to_extend(self, prefix).map_err(|e| EngineError::Corrupt(format!("an effect can't be encoded: {e}")))?;
 
         encoded.extend(self.topic.as_deref().unwrap_or_default().bytes());
         Ok(encoded)

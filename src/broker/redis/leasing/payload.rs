@@ -77,7 +77,7 @@ fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Op
         let Some(payload) = next() else { return Ok(None) };
         let header = stored.header_bytes();
         let (header, data) =
-            payload.split_at_checked(header).ok_or_else(|| EngineError::Damaged("a payload is truncated".into()))?;
+            payload.split_at_checked(header).ok_or_else(|| EngineError::Corrupt("a payload is truncated".into()))?;
         if lacks_messages(stored, set, header, data) {
             return Ok(None);
         }
@@ -94,7 +94,7 @@ fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Op
     // The tables as if they had been read whole, so that sealing finds each entry at its place.
     let mut header = vec![0; stored.header_bytes()];
     let first = usize::from(set.lo.saturating_sub(1)) * 4;
-    let damaged = || EngineError::Damaged("a payload's tables are truncated".into());
+    let damaged = || EngineError::Corrupt("a payload's tables are truncated".into());
     header.get_mut(first..first + ends.len()).ok_or_else(damaged)?.copy_from_slice(&ends);
     if let Some(Some(gaps)) = gaps {
         let at = usize::from(stored.count) * 4 + usize::from(set.lo) * 2;
@@ -156,7 +156,7 @@ impl Payloads {
     /// stands for a chunk whose payload is gone.
     ///
     /// # Errors
-    /// [`EngineError::Unavailable`], and [`EngineError::Damaged`] when what was read can't be taken apart.
+    /// [`EngineError::Unavailable`], and [`EngineError::Corrupt`] when what was read can't be taken apart.
     pub async fn read(
         &self,
         queue: &QueueView,

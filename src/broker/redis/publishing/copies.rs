@@ -63,7 +63,7 @@ impl<'a> Copies<'a> {
             let mut recipient = Recipient { seen: queue.seen(), confirmed: queue.confirmed.get(), chunk: None };
             if !target.filtered.is_empty() {
                 let part = encode_chunk(self.executor.identity.payload_id(), messages, &target.filtered);
-                let part = part.ok_or_else(|| EngineError::Damaged("a recipient of a publish has no messages".into()))?;
+                let part = part.ok_or_else(|| EngineError::Corrupt("a recipient of a publish has no messages".into()))?;
                 unsent_bytes += part.payload.len();
                 unsent.push((keys::payload(&queue.key, part.id), set_payload(&queue.key, &part)));
                 recipient.chunk = Some(part.description);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::Publishing;
 use crate::broker::{
-    EngineError, Measure, MeasureValue,
+    EngineError, Metric, MetricValue,
     redis::{codec::Reader, keys, keys::queue_of},
 };
 
@@ -34,10 +34,10 @@ pub struct Fullness {
 }
 
 impl Fullness {
-    pub fn measure(&self) -> Measure {
+    pub fn measure(&self) -> Metric {
         let full = self.rejected_at.lock().is_some_and(|at| at.elapsed() < REPORTED_FOR);
         let about = "1 if Redis rejected a publish in the last 90 seconds because it was full";
-        Measure { name: "short_of_space", about, value: MeasureValue::Gauge(f64::from(u8::from(full))) }
+        Metric { name: "short_of_space", about, value: MetricValue::Gauge(f64::from(u8::from(full))) }
     }
 
     /// The subscription that the last search found.

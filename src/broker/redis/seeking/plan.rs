@@ -98,7 +98,7 @@ impl Seeking {
 
         // A node of release 0.4.0 or earlier can erase the copies of a snapshot that another has just completed.
         if plan.snapshot_entries < *sealed_entries {
-            return Err(EngineError::Damaged("the snapshot has lost some of its messages; create another".into()));
+            return Err(EngineError::Corrupt("the snapshot has lost some of its messages; create another".into()));
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ async fn the_error_names_the_key() {
         let _: redis::Value = server.command(0, &words);
         let result = exercise(&rig, &queue).await;
         let named = format!("key {} ", words[1]);
-        assert!(matches!(&result, Err(EngineError::Damaged(text)) if text.contains(&named)), "{command}: {result:?}");
+        assert!(matches!(&result, Err(EngineError::Corrupt(text)) if text.contains(&named)), "{command}: {result:?}");
     }
 }
 

@@ -91,13 +91,13 @@ async fn a_rejected_publish_names_the_largest_backlog() {
         rig.publish(&["m"]).await;
     }
     let bytes = rig.broker.stats(&rig.config(2).queue).await.unwrap().backlog_bytes;
-    let gauge = || rig.broker.measures().into_iter().find(|measure| measure.name == "short_of_space").unwrap().value;
-    assert_eq!(gauge(), crate::broker::MeasureValue::Gauge(0.0));
+    let gauge = || rig.broker.metrics().into_iter().find(|measure| measure.name == "short_of_space").unwrap().value;
+    assert_eq!(gauge(), crate::broker::MetricValue::Gauge(0.0));
     set_maxmemory(&server, 1);
     let error = rig.append(vec![EncodedMessage::encode(b"m", [], "")], Vec::new()).await.unwrap_err().to_string();
     assert!(error.ends_with(&format!("the largest backlog is in s2 ({bytes} bytes)")), "{error}");
     assert_eq!(rig.broker.largest_backlog().await.as_deref(), Some("s2"));
-    assert_eq!(gauge(), crate::broker::MeasureValue::Gauge(1.0));
+    assert_eq!(gauge(), crate::broker::MetricValue::Gauge(1.0));
 }
 
 #[tokio::test]

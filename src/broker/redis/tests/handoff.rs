@@ -120,10 +120,8 @@ async fn a_withdrawal_does_not_release_transferred_messages() {
 
 /// Requests that the node has sent to Redis.
 fn round_trips(rig: &Rig) -> u64 {
-    let measures = rig.broker.measures().into_iter().map(|measure| measure.value);
-    measures
-        .map(|value| if let crate::broker::MeasureValue::Histogram(view) = value { view.buckets.iter().sum() } else { 0 })
-        .sum()
+    let metrics = rig.broker.metrics().into_iter().map(|measure| measure.value);
+    metrics.map(|value| if let crate::broker::MetricValue::Histogram(view) = value { view.buckets.iter().sum() } else { 0 }).sum()
 }
 
 #[tokio::test]

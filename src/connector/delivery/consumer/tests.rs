@@ -265,7 +265,7 @@ async fn a_large_push_is_not_leased_until_it_can_await_its_response() {
     let message = EncodedMessage::encode(&vec![0; 400_000], [], "").wire().clone();
     let name = create(&world.node, 0, 0, vec![message; 2]).await;
     let entry = world.node.resources.subscription(&SubscriptionName::parse(&name).unwrap()).await.unwrap();
-    let mut consumer = Consumer::new(&world.node.delivery.channel(&entry.queue), &PUSH);
+    let mut consumer = Consumer::new(&world.node.delivery.state(&entry.queue), &PUSH);
     consumer.recipient = Recipient::Endpoint;
     let lease = async |consumer: &mut Consumer| {
         let found = consumer.lease(&world.node.delivery, &entry, Wanted { messages: 1, ..WANTED }).await.unwrap();

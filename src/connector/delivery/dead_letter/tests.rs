@@ -29,8 +29,8 @@ async fn exhaust(rig: &Rig, sub: &SubscriptionName) -> Vec<u32> {
 
 /// The dead letters that were forwarded, and those that went back to the subscription.
 async fn counts(rig: &Rig, sub: &SubscriptionName) -> (u64, u64) {
-    let channel = rig.connector.delivery.channel(&rig.connector.resources.subscription(sub).await.unwrap().queue);
-    (channel.meter.dead_lettered.load(Relaxed), channel.meter.dead_letters_returned.load(Relaxed))
+    let state = rig.connector.delivery.state(&rig.connector.resources.subscription(sub).await.unwrap().queue);
+    (state.meter.dead_lettered.load(Relaxed), state.meter.dead_letters_returned.load(Relaxed))
 }
 
 fn attributes(delivered: &Delivered) -> std::collections::BTreeMap<String, String> {
@@ -170,16 +170,16 @@ async fn a_dropped_batch_stays_held_and_an_unwritten_verdict_still_removes_it() 
     rig.publish(&["poison"]).await;
     exhaust(&rig, &sub).await;
     let delivery = &rig.connector.delivery;
-    let channel = delivery.channel(&rig.connector.resources.subscription(&sub).await.unwrap().queue);
+    let state = delivery.state(&rig.connector.resources.subscription(&sub).await.unwrap().queue);
     let take = async || {
-        let letters = delivery.broker.take_dead_letters(&channel.queue, BATCH, HOLD, Room::unlimited()).await.unwrap().value;
-        LeaseBatch::of_dead_letters(&channel, &FORWARDING, letters, u64::MAX, None)
+        let letters = delivery.broker.take_dead_letters(&state.queue, BATCH, HOLD, Room::unlimited()).await.unwrap().value;
+        LeaseBatch::of_dead_letters(&state, &FORWARDING, letters, u64::MAX, None)
     };
 
     let dropped = take().await;
     assert_eq!(dropped.messages.len(), 1);
     drop(dropped);
-    channel.write_pending(0).await.unwrap();
+    state.write_pending(0).await.unwrap();
     assert!(take().await.is_empty() && rig.texts(&sub).await.is_empty());
 
     rig.pass(HOLD);

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Leased, PeekRequest, Peeked, Standing,
+        DeliveryState, Leased, PeekRequest, Peeked,
         engine::{
             room::{Cost, Room},
             streams::Direction,
@@ -32,7 +32,7 @@ use crate::{
             consumer::Wanted,
             profile::Profile,
             sink::{Limits, SerialSink, Supply},
-            subscription_state::Channel,
+            subscription_state::SubscriptionState,
         },
     },
     rules::flow_control::fitting,
@@ -65,7 +65,7 @@ fn is_full(kept: &LeaseBatch) -> bool {
 }
 
 fn is_leased(peeked: &Peeked) -> bool {
-    matches!(peeked.standing, Standing::Leased { .. })
+    matches!(peeked.standing, DeliveryState::Leased { .. })
 }
 
 impl SerialSink for Outbound {
@@ -107,9 +107,13 @@ impl SerialSink for Outbound {
 }
 
 impl Outbound {
-    pub fn open(delivery: Arc<Delivery>, channel: &Channel) -> Option<Self> {
-        let stream = delivery.broker.redis_extras()?.native_stream(Direction::Outbound, &channel.queue.channel)?;
-        Some(Self { delivery, target: LockedStream::new(stream, channel.meter.redis_stream.clone()), state: Mutex::default() })
+    pub fn open(delivery: Arc<Delivery>, subscription: &SubscriptionState) -> Option<Self> {
+        let stream = delivery.broker.redis_extras()?.native_stream(Direction::Outbound, &subscription.queue.channel)?;
+        Some(Self {
+            delivery,
+            target: LockedStream::new(stream, subscription.meter.redis_stream.clone()),
+            state: Mutex::default(),
+        })
     }
 
     /// Returns when to try again.
@@ -134,7 +138,7 @@ impl Outbound {
         let is_kept = |oldest: &Peeked| kept.messages.iter().any(|leased| leased.token.sequence == oldest.sequence);
         match self.peek(entry, 1).await?.first() {
             Some(oldest) if is_leased(oldest) && is_kept(oldest) => Ok(0),
-            Some(oldest) if !matches!(oldest.standing, Standing::Waiting | Standing::InLine) => {
+            Some(oldest) if !matches!(oldest.standing, DeliveryState::Waiting | DeliveryState::InLine) => {
                 // Unlike a peek, this processes expired leases and backoffs.
                 self.delivery.broker.stats(&entry.queue).await?;
                 Err(Halt::Blocked)

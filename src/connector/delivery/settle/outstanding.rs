@@ -23,8 +23,8 @@ impl Delivery {
         }
 
         let entry = self.resources.subscription(name).await?;
-        let channel = self.channel(&entry.queue);
-        let tokens: Vec<_> = ack_ids.iter().filter_map(|id| channel.signer.read(id).ok()).map(|id| id.token).collect();
+        let state = self.state(&entry.queue);
+        let tokens: Vec<_> = ack_ids.iter().filter_map(|id| state.signer.read(id).ok()).map(|id| id.token).collect();
 
         for batch in tokens.chunks(BATCH) {
             let outcomes = self.known(&entry, self.broker.ack_order(&entry.queue, batch).await)?;

@@ -191,10 +191,10 @@ async fn exactly_once_deadlines_go_to_the_ids_they_were_given_for() {
     rig.publish(&["a", "b"]).await;
     let good = ids(&rig.pull(&sub, 10).await);
     let entry = rig.connector.resources.subscription(&sub).await.unwrap();
-    let channel = rig.connector.delivery.channel(&entry.queue);
+    let state = rig.connector.delivery.state(&entry.queue);
     let mixed = ["x".into(), good[0].clone(), "y".into(), good[1].clone()];
     let deadlines = [1_000, 600_000, 2_000, 20_000];
-    let outcomes = rig.connector.delivery.modify_on(&entry, &channel, &mixed, |index| deadlines[index]).await.unwrap();
+    let outcomes = rig.connector.delivery.modify_on(&entry, &state, &mixed, |index| deadlines[index]).await.unwrap();
     assert_eq!(outcomes, [Outcome::Invalid, Outcome::Done, Outcome::Invalid, Outcome::Done]);
     rig.pass(Duration::from_secs(21));
     assert_eq!(rig.texts(&sub).await, ["b"]);

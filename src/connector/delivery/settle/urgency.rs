@@ -91,10 +91,10 @@ mod tests {
         let name = rig.subscription("sub", |_| {}).await;
         let entry = rig.connector.resources.subscription(&name).await.unwrap();
         let delivery = &rig.connector.delivery;
-        let channel = delivery.channel(&entry.queue);
-        let is_idle = || !channel.idle.delivery_may_depend_on(Purpose::Ack);
+        let state = delivery.state(&entry.queue);
+        let is_idle = || !state.idle.delivery_may_depend_on(Purpose::Ack);
         let wanted = Wanted { messages: 1, bytes: 1000, deadline_ms: 10_000, max_inflight: 10 };
-        let mut consumer = Consumer::new(&channel, &PULL);
+        let mut consumer = Consumer::new(&state, &PULL);
         assert!(!is_idle());
         consumer.lease(delivery, &entry, wanted).await.unwrap();
         assert!(is_idle());

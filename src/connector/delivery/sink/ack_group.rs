@@ -94,7 +94,7 @@ mod tests {
         let entry = rig.connector.resources.subscription(&rig.subscription("sub", |_| {}).await).await.unwrap();
         rig.publish(&vec!["m"; leased]).await;
         let delivery = &rig.connector.delivery;
-        let mut consumer = Consumer::new(&delivery.channel(&entry.queue), &PULL);
+        let mut consumer = Consumer::new(&delivery.state(&entry.queue), &PULL);
         let wanted = Wanted { messages: leased, bytes: 1 << 20, deadline_ms: 10_000, max_inflight: 1000 };
         let Ok(Found::Messages(mut batch)) = consumer.lease(delivery, &entry, wanted).await else { panic!("no messages") };
 

@@ -34,7 +34,7 @@ use crate::{
             consumer::{Consumer, Found, Wanted},
             pace::Pace,
             profile::{Profile, Recipient},
-            subscription_state::Channel,
+            subscription_state::SubscriptionState,
         },
     },
 };
@@ -96,7 +96,7 @@ impl InFlight {
 /// What the driver and its delivery tasks share.
 struct Shared<S> {
     sink: S,
-    channel: Arc<Channel>,
+    state: Arc<SubscriptionState>,
     stop: CancellationToken,
     delivering: AtomicUsize,
     delivered: Notify,
@@ -129,12 +129,12 @@ impl Delivery {
         self: &Arc<Self>,
         name: &str,
         stop: CancellationToken,
-        open: impl FnOnce(&Arc<Channel>) -> S,
+        open: impl FnOnce(&Arc<SubscriptionState>) -> S,
     ) -> Option<InFlight> {
         let source = Source::open(self, name, stop, S::serves).await?;
         let shared = Arc::new(Shared {
-            sink: open(&source.channel),
-            channel: source.channel.clone(),
+            sink: open(&source.state),
+            state: source.state.clone(),
             stop: source.stop.clone(),
             delivering: AtomicUsize::new(0),
             delivered: Notify::new(),
@@ -250,7 +250,7 @@ impl<S: Sink> Driver<S> {
         let delivery = &*self.source.delivery;
         let entry = &*self.source.entry;
         let calls = (0..count).map(|_| {
-            let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::of_node(&self.shared.channel, S::PROFILE));
+            let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::of_node(&self.shared.state, S::PROFILE));
             // Not `Prefetching`: another node takes over from a frozen one within seconds, and must find the messages.
             consumer.mode = LeaseMode::Streaming;
             consumer.recipient = Recipient::Endpoint;
@@ -363,7 +363,7 @@ impl<S: Sink> Driver<S> {
                 shared.ack_in_group(batch).await;
             } else {
                 shared.acks.skip();
-                write_verdicts(&shared.channel, &shared.stop, &mut batch, verdicts).await;
+                write_verdicts(&shared.state, &shared.stop, &mut batch, verdicts).await;
             }
             consumer
         };
@@ -373,7 +373,7 @@ impl<S: Sink> Driver<S> {
 
 impl<S: Sink> Shared<S> {
     async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch) -> Vec<Verdict> {
-        let term = Arc::new(Term::of(&self.channel, batch));
+        let term = Arc::new(Term::of(&self.state, batch));
         // After a change, the delivery could go to the previous destination.
         if entry.is_retired() || term.has_ended() {
             return Vec::new();
@@ -394,7 +394,7 @@ impl<S: Sink> Shared<S> {
         let count = group.messages.len();
 
         self.unwritten.fetch_add(count, SeqCst);
-        write_verdicts(&self.channel, &self.stop, &mut group, (0..count).map(|_| Verdict::Ack).collect()).await;
+        write_verdicts(&self.state, &self.stop, &mut group, (0..count).map(|_| Verdict::Ack).collect()).await;
         self.unwritten.fetch_sub(count, SeqCst);
     }
 }

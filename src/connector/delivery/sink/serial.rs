@@ -20,7 +20,7 @@ use crate::{
             batch::{LeaseBatch, Verdict},
             consumer::{Consumer, Found, Wanted},
             profile::{Profile, Recipient},
-            subscription_state::Channel,
+            subscription_state::SubscriptionState,
         },
     },
 };
@@ -120,19 +120,19 @@ impl Delivery {
         self: &Arc<Self>,
         name: &str,
         stop: CancellationToken,
-        open: impl FnOnce(&Arc<Channel>) -> Option<S>,
+        open: impl FnOnce(&Arc<SubscriptionState>) -> Option<S>,
     ) {
         let Some(source) = Source::open(self, name, stop, S::serves).await else { return };
-        let Some(sink) = open(&source.channel) else { return };
+        let Some(sink) = open(&source.state) else { return };
 
-        let kept = LeaseBatch::new(&source.channel, S::PROFILE, Vec::new(), None);
+        let kept = LeaseBatch::new(&source.state, S::PROFILE, Vec::new(), None);
         Driver { source, sink, consumer: None, kept, kept_since: Instant::now(), intake: Intake::Skipped }.run().await;
     }
 }
 
 impl<S: SerialSink> Driver<S> {
     async fn run(mut self) {
-        let memory = self.source.channel.memory.in_tier(Tier::Long);
+        let memory = self.source.state.memory.in_tier(Tier::Long);
         let mut version = self.source.entry.version;
         let mut is_reclaimed = false;
         while self.source.follow().await {
@@ -201,7 +201,7 @@ impl<S: SerialSink> Driver<S> {
 
     /// Extends the leases of the kept messages once a third of their time has passed. Returns false if one is lost.
     async fn keep_leased(&mut self, deadline_ms: u64) -> Result<bool, ConnectorError> {
-        let term = Term::of(&self.source.channel, &self.kept);
+        let term = Term::of(&self.source.state, &self.kept);
         if (1..deadline_ms / 3 * 2).contains(&term.remaining_ms()) {
             term.extend(&Extension::of(&self.kept, deadline_ms)).await?;
             term.apply_to(&mut self.kept);
@@ -210,8 +210,8 @@ impl<S: SerialSink> Driver<S> {
     }
 
     async fn lease(&mut self, wanted: Wanted) -> Result<Intake, ConnectorError> {
-        let Source { delivery, entry, channel, .. } = &self.source;
-        let consumer = self.consumer.get_or_insert_with(|| Consumer::of_node(channel, S::PROFILE));
+        let Source { delivery, entry, state, .. } = &self.source;
+        let consumer = self.consumer.get_or_insert_with(|| Consumer::of_node(state, S::PROFILE));
         consumer.recipient = Recipient::Destination;
 
         match consumer.lease(delivery, entry, wanted).await {
@@ -240,8 +240,8 @@ impl<S: SerialSink> Driver<S> {
     }
 
     async fn deliver(&mut self, supply: Supply, deadline_ms: u64) {
-        let Source { entry, channel, stop, .. } = &self.source;
-        let term = Term::of(channel, &self.kept);
+        let Source { entry, state, stop, .. } = &self.source;
+        let term = Term::of(state, &self.kept);
         let extending = S::OUTLASTS_LEASES.then(|| term.keep_extending(Extension::of(&self.kept, deadline_ms)));
 
         let verdicts = tokio::select! {
@@ -249,7 +249,7 @@ impl<S: SerialSink> Driver<S> {
             Some(never) = OptionFuture::from(extending) => match never {},
         };
         term.apply_to(&mut self.kept);
-        write_verdicts(channel, stop, &mut self.kept, verdicts.unwrap_or_default()).await;
+        write_verdicts(state, stop, &mut self.kept, verdicts.unwrap_or_default()).await;
     }
 
     async fn release_kept(&mut self) {

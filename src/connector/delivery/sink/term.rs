@@ -17,12 +17,12 @@ use std::{
 
 use crate::{
     broker::{Backoff, DeadlineChange, EngineError, Outcome},
-    connector::delivery::{batch::LeaseBatch, subscription_state::Channel},
+    connector::delivery::{batch::LeaseBatch, subscription_state::SubscriptionState},
 };
 
 /// Ends with the first lease of a batch.
 pub(crate) struct Term {
-    channel: Arc<Channel>,
+    state: Arc<SubscriptionState>,
     ends_at_ms: AtomicU64,
 }
 
@@ -40,8 +40,8 @@ impl Extension {
 }
 
 impl Term {
-    pub fn of(channel: &Arc<Channel>, batch: &LeaseBatch) -> Self {
-        Self { channel: channel.clone(), ends_at_ms: AtomicU64::new(batch.deadline_at_ms().unwrap_or(u64::MAX)) }
+    pub fn of(state: &Arc<SubscriptionState>, batch: &LeaseBatch) -> Self {
+        Self { state: state.clone(), ends_at_ms: AtomicU64::new(batch.deadline_at_ms().unwrap_or(u64::MAX)) }
     }
 
     pub fn has_ended(&self) -> bool {
@@ -49,14 +49,14 @@ impl Term {
     }
 
     pub(super) fn remaining_ms(&self) -> u64 {
-        self.ends_at_ms.load(Relaxed).saturating_sub(self.channel.broker.now_ms())
+        self.ends_at_ms.load(Relaxed).saturating_sub(self.state.broker.now_ms())
     }
 
     /// Ends the term if the broker reports a lost lease. Only an exactly-once subscription reports all of them, so an extension
     /// counts only if it is confirmed within the term.
     pub(super) async fn extend(&self, extension: &Extension) -> Result<(), EngineError> {
-        let asked_at_ms = self.channel.broker.now_ms();
-        let outcomes = self.channel.changes.run(extension.changes.clone()).await?;
+        let asked_at_ms = self.state.broker.now_ms();
+        let outcomes = self.state.changes.run(extension.changes.clone()).await?;
 
         if self.has_ended() || outcomes.contains(&Outcome::Invalid) {
             self.ends_at_ms.store(0, Relaxed);
@@ -72,7 +72,7 @@ impl Term {
     pub(super) async fn keep_extending(&self, extension: Extension) -> Infallible {
         loop {
             tokio::time::sleep(Duration::from_millis(extension.deadline_ms / 4)).await;
-            self.channel.log_failure(self.extend(&extension).await);
+            self.state.log_failure(self.extend(&extension).await);
         }
     }
 

@@ -22,7 +22,7 @@ use crate::{
     broker::Outcome,
     connector::{
         ConnectorError, SubscriptionEntry,
-        delivery::{Delivery, pull::check_pullable, settle::undecided, subscription_state::Channel},
+        delivery::{Delivery, pull::check_pullable, settle::undecided, subscription_state::SubscriptionState},
     },
 };
 
@@ -55,7 +55,7 @@ type Requests<S> = Pin<Box<Peekable<Fuse<Pin<Box<S>>>>>>;
 
 pub(super) struct Incoming {
     pub delivery: Arc<Delivery>,
-    pub channel: Arc<Channel>,
+    pub state: Arc<SubscriptionState>,
     pub shared: Arc<Shared>,
     pub keeper: Arc<Keeper>,
     pub answers_pings: bool,
@@ -83,7 +83,7 @@ impl Incoming {
         let is_failure = self.shared.has_failed() || !matches!(end, Ok(()) | Err(ConnectorError::Closing));
         let is_closed_by_node = !is_by_client && !is_failure;
         if is_closed_by_node || Instant::now() + MAX_PROXY_LEAD >= self.closes_at {
-            self.channel.vacancies.add(&self.shared);
+            self.state.vacancies.add(&self.shared);
         }
 
         self.shared.end(end);
@@ -253,7 +253,7 @@ impl Incoming {
         let deadlines = seconds.iter().map(|seconds| self.delivery.extension_ms(*seconds)).collect::<Result<Vec<_>, _>>()?;
         if !ids.is_empty() {
             let deadline_ms = |index: usize| deadlines.get(index).copied().unwrap_or_default();
-            let outcomes = self.delivery.modify_on(&entry, &self.channel, &ids, deadline_ms).await;
+            let outcomes = self.delivery.modify_on(&entry, &self.state, &ids, deadline_ms).await;
             self.confirm(&entry, ids, outcomes, |_, modified| modified)?;
         }
         if is_ping && self.answers_pings {
@@ -267,7 +267,7 @@ impl Incoming {
             return Ok(());
         }
 
-        match self.delivery.acknowledge_on(entry, &self.channel, &ack_ids).await {
+        match self.delivery.acknowledge_on(entry, &self.state, &ack_ids).await {
             Err(error) if is_invalid_request(&error) => {
                 Box::pin(self.delivery.acknowledge_valid(&entry.subscription.name, ack_ids)).await;
                 Err(error)

@@ -27,11 +27,11 @@ use super::{HangUp, liveness::MAX_SILENCE, shared::Shared};
 use crate::{
     broker::{EngineError, LeaseState, LeaseToken, Renewal, UnreadAction},
     connector::{
-        delivery::{Delivery, subscription_state::Channel},
+        delivery::{Delivery, subscription_state::SubscriptionState},
         observer::activity::{Consumer, Report},
         peers::Query,
     },
-    rules::client_library::{Habits, OnClose, Reader, Receipts},
+    rules::client_library::{ClientLibrary, Habits, OnClose, Receipts},
     util::retry::Throttle,
 };
 
@@ -44,7 +44,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Keeper {
     delivery: Arc<Delivery>,
-    channel: Arc<Channel>,
+    state: Arc<SubscriptionState>,
     shared: Arc<Shared>,
     hang_up: Option<HangUp>,
     is_checking: AtomicBool,
@@ -57,10 +57,15 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    pub fn new(delivery: Arc<Delivery>, channel: Arc<Channel>, shared: Arc<Shared>, hang_up: Option<HangUp>) -> Arc<Self> {
+    pub fn new(
+        delivery: Arc<Delivery>,
+        state: Arc<SubscriptionState>,
+        shared: Arc<Shared>,
+        hang_up: Option<HangUp>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             delivery,
-            channel,
+            state,
             shared,
             hang_up,
             is_checking: AtomicBool::new(false),
@@ -108,7 +113,7 @@ impl Keeper {
             }
         } else if self.habits().receipts == Receipts::Sent {
             // A proxy keeps the connection alive, so the messages would return to this client until their attempts are used up.
-            self.channel.returns.hung.add(&self.shared.stream.client, MAX_SILENCE);
+            self.state.returns.hung.add(&self.shared.stream.client, MAX_SILENCE);
         }
         Ok(())
     }
@@ -116,7 +121,7 @@ impl Keeper {
     /// After a failure, the next check tries again.
     fn finish_check<T>(&self, result: Result<T, EngineError>) {
         if let Err(error) = result {
-            tracing::debug!(channel = %self.channel.queue.channel, %error, "cannot renew or release unread messages");
+            tracing::debug!(channel = %self.state.queue.channel, %error, "cannot renew or release unread messages");
         }
         self.publish_waiting();
     }
@@ -136,8 +141,8 @@ impl Keeper {
     fn set_waiting(&self, messages: u64, waited: Duration) -> u64 {
         let before = self.shared.stream.unread_messages.swap(messages, Relaxed);
         if messages > 0 || before > 0 {
-            self.channel.meter.unread.fetch_add(messages as i64 - before as i64, Relaxed);
-            self.channel.activity.set_wait(&self.shared.stream, messages, waited);
+            self.state.meter.unread.fetch_add(messages as i64 - before as i64, Relaxed);
+            self.state.activity.set_wait(&self.shared.stream, messages, waited);
         }
         before
     }
@@ -146,7 +151,7 @@ impl Keeper {
         if tokens.is_empty() {
             return Ok(Vec::new());
         }
-        self.delivery.broker.change_unread(&self.channel.queue, tokens, action).await
+        self.delivery.broker.change_unread(&self.state.queue, tokens, action).await
     }
 
     /// Learns which messages the client has read. Returns whether it still holds one of those.
@@ -193,14 +198,14 @@ impl Keeper {
         let is_running_out = self.habits().on_close == OnClose::Drops && !max_life.is_zero() && waited >= max_life / 2;
 
         if is_running_out || (waited >= max_wait && self.queries.is_due_every(QUERY_INTERVAL) && self.is_another_idle().await) {
-            tracing::debug!(channel = %self.channel.queue.channel, ?waited, "recalling unread messages");
+            tracing::debug!(channel = %self.state.queue.channel, ?waited, "recalling unread messages");
             self.is_recalled.store(true, Relaxed);
         }
     }
 
     /// Whether a consumer of another client, on any node, would take a message now.
     async fn is_another_idle(&self) -> bool {
-        let query = Query::Report(self.channel.queue.clone());
+        let query = Query::Report(self.state.queue.clone());
         let Ok(Ok(replies)) = timeout(QUERY_TIMEOUT, self.delivery.peers.query::<Report>(&query)).await else { return false };
 
         let mut consumers = replies.received.iter().flat_map(|(_, report)| &report.consumers);
@@ -209,7 +214,7 @@ impl Keeper {
 
     fn is_of_this_client(&self, consumer: &Consumer) -> bool {
         let client = &self.shared.stream.client;
-        if client.reader == Reader::NodeJs {
+        if client.reader == ClientLibrary::NodeJs {
             !client.is_proxied && consumer.address == client.address
         } else {
             !client.id.is_empty() && consumer.client_id == client.id

@@ -25,7 +25,7 @@ use crate::{
             consumer::{Consumer, Found, Wanted},
             outage::OutageWatch,
             profile::Profile,
-            subscription_state::Channel,
+            subscription_state::SubscriptionState,
         },
         observer::{
             activity::{Client, Registration},
@@ -34,7 +34,7 @@ use crate::{
     },
     model::meter::add,
     rules::{
-        client_library::{Reader, Receipts, is_python_paused},
+        client_library::{ClientLibrary, Receipts, is_python_paused},
         flow_control::{self, Budget, MAX_RESPONSE_BYTES},
         lease,
     },
@@ -48,7 +48,7 @@ const MAX_GONE: u32 = 8;
 
 pub(super) struct Outgoing {
     delivery: Arc<Delivery>,
-    channel: Arc<Channel>,
+    state: Arc<SubscriptionState>,
     shared: Arc<Shared>,
     consumer: Consumer,
     gauge: StreamGauge,
@@ -73,9 +73,9 @@ pub(super) struct Outgoing {
 }
 
 /// The session of a new stream.
-pub(super) fn consumer(channel: &Arc<Channel>, client: &Client) -> Consumer {
+pub(super) fn consumer(state: &Arc<SubscriptionState>, client: &Client) -> Consumer {
     let session_id = client.tag.map_or_else(next_session_id, ClientTag::next_session_id);
-    let mut consumer = Consumer::with_session_id(channel, &STREAM, session_id);
+    let mut consumer = Consumer::with_session_id(state, &STREAM, session_id);
     consumer.mode = LeaseMode::Prefetching;
     consumer
 }
@@ -83,20 +83,20 @@ pub(super) fn consumer(channel: &Arc<Channel>, client: &Client) -> Consumer {
 impl Outgoing {
     pub fn new(
         delivery: Arc<Delivery>,
-        channel: Arc<Channel>,
+        state: Arc<SubscriptionState>,
         shared: Arc<Shared>,
         consumer: Consumer,
         liveness: Liveness,
         alive: oneshot::Sender<()>,
         parent: Option<SpanContext>,
     ) -> Self {
-        let registration = channel.activity.connect(Some(shared.stream.clone()), delivery.broker.now_ms());
-        let gauge = StreamGauge::open(channel.meter.clone());
-        let outage = delivery.outages.subscribe(&channel.queue);
+        let registration = state.activity.connect(Some(shared.stream.clone()), delivery.broker.now_ms());
+        let gauge = StreamGauge::open(state.meter.clone());
+        let outage = delivery.outages.subscribe(&state.queue);
         let progress = shared.retirement.register(consumer.session().clone());
         Self {
             delivery,
-            channel,
+            state,
             shared,
             consumer,
             gauge,
@@ -121,7 +121,7 @@ impl Outgoing {
         futures::stream::unfold(self, |mut outgoing| async move {
             let response = outgoing.next().await?;
             outgoing.gauge.set(StreamState::Sending);
-            add(&outgoing.channel.meter.stream_responses, 1);
+            add(&outgoing.state.meter.stream_responses, 1);
             // Until the next request for a response this session takes part in nothing: if the client stops reading, no
             // message may wait for it.
             outgoing.consumer.rest();
@@ -194,14 +194,14 @@ impl Outgoing {
     }
 
     /// Whether the client is known not to read what it would be sent.
-    fn is_paused(&mut self, reader: Reader, is_ordered: bool) -> bool {
+    fn is_paused(&mut self, reader: ClientLibrary, is_ordered: bool) -> bool {
         let is_held = self.is_held(reader);
         let stream = &self.shared.stream;
         let is_paused = match reader {
             _ if is_held || self.liveness.is_silent() => true,
-            Reader::NodeJs => stream.unread_messages.load(Relaxed) > 0 || self.is_sibling_unread(),
+            ClientLibrary::NodeJs => stream.unread_messages.load(Relaxed) > 0 || self.is_sibling_unread(),
             // With ordering, the library does not count the messages that wait for their keys.
-            Reader::Python if !is_ordered => {
+            ClientLibrary::Python if !is_ordered => {
                 let (messages, bytes) = (stream.session.outstanding_messages(), stream.session.outstanding_bytes());
                 self.is_python_paused = is_python_paused(self.is_python_paused, &stream.limits, messages, bytes);
                 self.is_python_paused && self.shared.unread(|unread| unread.receipts != Receipts::Missing)
@@ -217,12 +217,12 @@ impl Outgoing {
     }
 
     /// Whether the client must wait until `lease_at`, so that other consumers get the messages that it has left unread.
-    fn is_held(&mut self, reader: Reader) -> bool {
-        if reader == Reader::Other {
+    fn is_held(&mut self, reader: ClientLibrary) -> bool {
+        if reader == ClientLibrary::Other {
             return false;
         }
 
-        let (returns, client) = (&self.channel.returns, &self.shared.stream.client);
+        let (returns, client) = (&self.state.returns, &self.shared.stream.client);
         let hung_until = returns.hung.until(client).filter(|_| self.shared.is_silent());
         self.lease_at = returns.recalled.until(client).max(hung_until);
         self.lease_at.is_some()
@@ -232,10 +232,10 @@ impl Outgoing {
     /// that does not identify itself it may be another worker's.
     fn is_sibling_unread(&self) -> bool {
         let stream = &self.shared.stream;
-        self.channel.meter.unread.load(Relaxed) > 0
+        self.state.meter.unread.load(Relaxed) > 0
             && !stream.client.is_proxied
             && stream.session.outstanding_messages() > 0
-            && self.channel.activity.has_unread(&stream.client.address)
+            && self.state.activity.has_unread(&stream.client.address)
     }
 
     /// `None` if the stream may not lease now.
@@ -284,9 +284,9 @@ impl Outgoing {
 
     async fn take_over(&mut self) -> Result<(), ConnectorError> {
         let session = self.consumer.session();
-        self.channel.returns.forgive(&self.shared.stream.client);
+        self.state.returns.forgive(&self.shared.stream.client);
 
-        match self.delivery.replacements.take_over(&self.channel, &self.shared).await {
+        match self.delivery.replacements.take_over(&self.state, &self.shared).await {
             Ok(true) => self.shared.unread(|unread| unread.extends = true),
             // The lease call finds out what has become of the subscription.
             Ok(false) | Err(EngineError::Gone) => {}
@@ -308,7 +308,7 @@ impl Outgoing {
         self.outage.record_delivery();
 
         self.shared.hand(batch, carried, Duration::from_millis(left_ms), &leased, std::mem::take(&mut self.was_limited));
-        let messages: Vec<_> = leased.into_iter().map(|l| self.channel.deliver(l)).collect();
+        let messages: Vec<_> = leased.into_iter().map(|l| self.state.deliver(l)).collect();
         if self.delivery.resources.tracer.is_some() {
             self.delivery.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);
         }

@@ -13,7 +13,7 @@ use crate::{
         common::batcher::{Batcher, Turn},
     },
     connector::{
-        delivery::subscription_state::Channel,
+        delivery::subscription_state::SubscriptionState,
         peers::{Peers, Query, Streams},
     },
 };
@@ -39,14 +39,14 @@ impl Replacements {
 
     /// Charges a new session with the read messages of one closed stream of its client, if there is one. Returns whether the client
     /// holds read messages on any stream.
-    pub(super) async fn take_over(&self, channel: &Channel, shared: &Shared) -> Result<bool, EngineError> {
-        let (queue, session) = (&channel.queue, &shared.stream.session);
+    pub(super) async fn take_over(&self, state: &SubscriptionState, shared: &Shared) -> Result<bool, EngineError> {
+        let (queue, session) = (&state.queue, &shared.stream.session);
         if ClientTag::of_session(session.id).is_none() {
             return Ok(false);
         }
 
         // Before any wait, so that streams claim in the order of their arrival.
-        let vacancy = channel.vacancies.claim(shared);
+        let vacancy = state.vacancies.claim(shared);
         let holders = self.holders(queue, session, shared.life).await?;
         if holders.is_empty() {
             return Ok(false);

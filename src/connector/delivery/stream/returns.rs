@@ -8,7 +8,7 @@ use super::holds::Holds;
 use crate::{
     broker::{ClientTag, LeaseToken, SeqSet},
     connector::observer::activity::Client,
-    rules::client_library::Reader,
+    rules::client_library::ClientLibrary,
 };
 
 /// More messages than this are forgotten, which spares each of them one more attempt.
@@ -67,5 +67,5 @@ impl Returns {
 
 /// Go generates its `client_id`, so no later process has that tag.
 fn process_of(client: &Client) -> Option<ClientTag> {
-    client.tag.filter(|_| client.reader == Reader::Go)
+    client.tag.filter(|_| client.reader == ClientLibrary::Go)
 }

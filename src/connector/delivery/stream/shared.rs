@@ -15,7 +15,7 @@ use super::{Confirmation, Retirement, StreamResponse, liveness::MAX_SILENCE, unr
 use crate::{
     broker::{LeaseToken, Leased},
     connector::{ConnectorError, SubscriptionEntry, delivery::batch::LeaseBatch, observer::activity::OpenStream},
-    rules::client_library::Reader,
+    rules::client_library::ClientLibrary,
 };
 
 /// Confirmed ids that may wait for the client to read them before no more of its requests are read: about 700 KB.
@@ -128,8 +128,8 @@ impl Shared {
     }
 
     /// The library whose habits apply. With the label `landline-unread=expire`, none do.
-    pub fn reader(&self, entry: &SubscriptionEntry) -> Reader {
-        if entry.controls.expires_unread { Reader::Other } else { self.stream.client.reader }
+    pub fn reader(&self, entry: &SubscriptionEntry) -> ClientLibrary {
+        if entry.controls.expires_unread { ClientLibrary::Other } else { self.stream.client.reader }
     }
 
     /// Gives access to the responses that the client may not have read.
@@ -294,7 +294,7 @@ impl Shared {
         let expires_at = now + time_left;
         {
             let mut state = self.state.lock();
-            if self.reader(&state.entry) != Reader::Other {
+            if self.reader(&state.entry) != ClientLibrary::Other {
                 let tokens = handed.messages.iter().map(|leased| leased.token).collect();
                 let bytes = sent.iter().map(|leased| leased.message.len() as u64).sum();
                 state.unread.record(tokens, bytes, follows_limit, expires_at, now);

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::{
     broker::{LeaseState, LeaseToken},
-    rules::client_library::{Habits, Reader, Receipts},
+    rules::client_library::{ClientLibrary, Habits, Receipts},
 };
 
 /// A message that is outstanding for this long shows whether its client sends receipts.
@@ -60,7 +60,7 @@ pub(super) struct Unread {
 }
 
 impl Unread {
-    pub fn new(reader: Reader) -> Self {
+    pub fn new(reader: ClientLibrary) -> Self {
         let habits = reader.habits();
         Self {
             habits,

@@ -113,7 +113,7 @@ impl Resources {
                     self.remove_earlier_changes(MissingTombstones::of(&record.change), Removal::All).await?;
                     return Ok(None);
                 }
-                Err(EngineError::Gone | EngineError::Damaged(_)) => {
+                Err(EngineError::Gone | EngineError::Corrupt(_)) => {
                     self.record_loss(&record.change, "nothing was kept, because the broker has lost the backlog");
                     record.change.stage = Stage::Discarded;
                     return Ok(Some(record));
@@ -199,7 +199,7 @@ impl Resources {
         // A change that needs the queue's shard fails here instead, so that its retry keeps the messages.
         let is_lost = !matches!(change.action, Action::Purge { .. }) && self.stays_lost(&queue).await;
         let stats = match if is_lost { Err(EngineError::Gone) } else { self.broker.stats(&queue).await } {
-            Err(EngineError::Gone | EngineError::Damaged(_)) => {
+            Err(EngineError::Gone | EngineError::Corrupt(_)) => {
                 self.record_loss(change, "its messages were not kept, because they cannot be read");
                 return Ok(Some(Effect::None));
             }

@@ -33,7 +33,7 @@ impl Resources {
             if is_changed {
                 let write = record.to_write(Expect::Version(found.version), Effect::None);
                 self.broker
-                    .change(write.map_err(|error| EngineError::Damaged(error.to_string()))?, ChangeOptions::default())
+                    .change(write.map_err(|error| EngineError::Corrupt(error.to_string()))?, ChangeOptions::default())
                     .await?;
             }
         }

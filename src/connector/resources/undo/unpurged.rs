@@ -36,7 +36,7 @@ impl Resources {
         };
 
         match self.read_ids_before(bulk, &deserialize(&found)?, time_ms).await {
-            Err(EngineError::Gone | EngineError::Damaged(_)) => Ok(Vec::new()),
+            Err(EngineError::Gone | EngineError::Corrupt(_)) => Ok(Vec::new()),
             ids => Ok(ids?),
         }
     }

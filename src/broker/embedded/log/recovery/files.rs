@@ -77,7 +77,7 @@ fn rebuild_header(
             }
             "invalid format number".into()
         }
-        Err(HeaderError::Damaged) => "invalid segment header".into(),
+        Err(HeaderError::Corrupt) => "invalid segment header".into(),
         Ok(other) => format!("it is the header of segment {}", other.number),
     };
     directory.volume.tolerate(Damage::recovered(segment.path(), 0, SEGMENT_HEADER as u64, what))?;

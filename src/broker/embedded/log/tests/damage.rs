@@ -199,7 +199,7 @@ fn a_segment_of_a_newer_format_is_refused_with_both_versions() {
     fs::write(&path, bytes).unwrap();
     let text = damage(open_after(options(directory.path()), 0));
     assert!(text.contains("has format 3, and this release reads formats up to 2"), "{text}");
-    assert!(matches!(LogError::Damaged(text).into(), crate::broker::EngineError::UnsupportedVersion(_)));
+    assert!(matches!(LogError::Corrupt(text).into(), crate::broker::EngineError::UnsupportedVersion(_)));
 }
 
 #[test]

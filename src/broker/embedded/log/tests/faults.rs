@@ -70,7 +70,7 @@ fn a_body_damaged_on_the_disk_is_reported_with_its_place_and_others_still_read()
     block_on(log.durable(written.position)).unwrap();
     flip(&segment_file(directory.path(), 1), u64::from(written.bodies[1].offset) + 2);
     let refusal = block_on(log.read(&written.bodies)).unwrap_err();
-    let LogError::Damaged(text) = refusal else { panic!("another error: {refusal}") };
+    let LogError::Corrupt(text) = refusal else { panic!("another error: {refusal}") };
     assert!(
         text.contains("0000000001.log is corrupt at offset") && text.contains(&written.bodies[1].offset.to_string()),
         "{text}"

@@ -34,7 +34,7 @@ fn trimming_in_memory_frees_what_is_not_kept() {
     log.trim(written[7].position, &|segment| segment == written[2].bodies[0].segment);
     assert_eq!(log.usage().bytes, 3 << 20);
     assert_eq!(block_on(log.read(&written[2].bodies)).unwrap(), [vec![2; 1 << 20]]);
-    assert!(matches!(block_on(log.read(&written[3].bodies)), Err(LogError::Damaged(_))));
+    assert!(matches!(block_on(log.read(&written[3].bodies)), Err(LogError::Corrupt(_))));
     log.trim(log.position(), &|_| false);
     assert_eq!((log.usage().bytes, log.segments().len()), (0, 0));
     let next = put(&log, b"next");

@@ -208,7 +208,7 @@ fn a_trim_spares_segments_that_are_kept_not_durable_or_not_over() {
     assert!(kept.contains(&1) && !kept.contains(&2), "{kept:?}");
     let read = |n: usize| block_on(log.read(&written[n].bodies));
     assert_eq!(read(0).unwrap(), [&[0; 8000][..]]);
-    assert!(matches!(read(9), Err(LogError::Damaged(text)) if text.contains("segment 2 is not in the log")));
+    assert!(matches!(read(9), Err(LogError::Corrupt(text)) if text.contains("segment 2 is not in the log")));
     assert!((15..30u8).all(|n| read(n as usize).unwrap() == [&[n; 8000][..]]));
     log.trim(u64::MAX, &|_| false);
     assert_eq!(log.segments(), segments[segments.len() - 1..]);

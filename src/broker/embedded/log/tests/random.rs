@@ -100,7 +100,7 @@ impl Subject {
     /// Opens a log to which something bad has happened: all there is or nothing.
     fn survives(&self, durable: u64) {
         match open_after(options(self.directory.path()), self.checkpoint) {
-            Err(error) => assert!(matches!(error, LogError::Damaged(_)), "{error}"),
+            Err(error) => assert!(matches!(error, LogError::Corrupt(_)), "{error}"),
             Ok((_, found)) => {
                 assert!(found.len() <= self.records.len());
                 assert!(found.iter().zip(&self.records).all(|(found, (_, expected))| found == expected));

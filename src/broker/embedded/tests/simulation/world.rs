@@ -359,7 +359,7 @@ impl World {
         self.failed_syncs = self.disk.state().failed_syncs;
         let (mut volume, options, clock) = self.options();
         let mut started = Embedded::start_on(&volume, options.clone(), clock.clone());
-        if let Err(EngineError::Damaged(text) | EngineError::UnsupportedVersion(text)) = &started {
+        if let Err(EngineError::Corrupt(text) | EngineError::UnsupportedVersion(text)) = &started {
             assert!(self.corruption.is_some() && text.contains("`landline repair`"), "the broker does not start: {text}");
             self.note(format_args!("{text}"));
             self.accept_reports(&volume);

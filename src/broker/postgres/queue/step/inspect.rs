@@ -2,7 +2,7 @@
 
 use super::{MAX_SCANS, Step};
 use crate::broker::{
-    EngineError, PeekRequest, QueueStats, Standing,
+    DeliveryState, EngineError, PeekRequest, QueueStats,
     postgres::{
         log::{Address, Selection},
         queue::calls::Page,
@@ -74,7 +74,7 @@ impl Step<'_> {
                 for member in backlog.members(&header).filter(|member| member.position >= from) {
                     let spilled = backlog.spill.redelivery(member.position).unwrap_or_default();
                     let standing = match spilled.due_ms {
-                        until_ms if until_ms > self.replica.window.now_ms => Standing::Delayed { until_ms },
+                        until_ms if until_ms > self.replica.window.now_ms => DeliveryState::Delayed { until_ms },
                         _ => self.replica.window.standing_of_next(member.key),
                     };
                     let address = Address { position: member.position, published_ms: header.published_ms };

@@ -106,7 +106,7 @@ impl Owner {
     }
 
     fn consumer(&self, profile: &'static Profile) -> Consumer {
-        Consumer::new(&self.world.node.delivery.channel(&self.entry.queue), profile)
+        Consumer::new(&self.world.node.delivery.state(&self.entry.queue), profile)
     }
 
     /// Leases once, and records when a wait for memory begins or ends.
@@ -168,7 +168,7 @@ impl Owner {
     }
 
     async fn read(&mut self, reading: Reading, asking: Asking) {
-        let memory = self.world.node.delivery.channel(&self.entry.queue).memory.clone();
+        let memory = self.world.node.delivery.state(&self.entry.queue).memory.clone();
         loop {
             let tier = if memory.is_slow() { Tier::Slow } else { Tier::Short };
             let mut batch = self.ask(asking, tier).await;

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     broker::{EngineError, UnreadAction},
     connector::delivery::stream::HangUp,
-    rules::client_library::{OnClose, Reader, Receipts},
+    rules::client_library::{ClientLibrary, OnClose, Receipts},
     util::retry::Backoff,
 };
 
@@ -53,7 +53,7 @@ impl Keeper {
     /// Looks after the unread messages of the ended stream, if it may have any.
     pub fn close(self: &Arc<Self>, ending: Ending) -> Option<JoinHandle<()>> {
         // The messages that were just sent may be running, or may have crashed the client. Python starts none without a receipt.
-        if ending.is_failure && !(ending.is_by_client && self.shared.stream.client.reader == Reader::Python) {
+        if ending.is_failure && !(ending.is_by_client && self.shared.stream.client.reader == ClientLibrary::Python) {
             self.shared.unread(|unread| unread.forget_unconfirmed());
         }
 
@@ -240,7 +240,7 @@ impl Closing {
         if !holders.iter().any(|holder| self.successors.contains(holder)) {
             // If this stream opened before the receipts of its predecessor arrived, that closed stream still holds the read messages.
             // Without a timely reply, the next check asks again.
-            let query = keeper.delivery.replacements.open_streams(&keeper.channel.queue, holders);
+            let query = keeper.delivery.replacements.open_streams(&keeper.state.queue, holders);
             self.successors = timeout(QUERY_TIMEOUT, query).await.ok().and_then(Result::ok).unwrap_or_default();
         }
 
@@ -258,11 +258,11 @@ impl Closing {
 
         let may_hang = keeper.habits().on_close == OnClose::Drops && !keeper.has_client_left.load(Relaxed);
         if self.ending.is_by_client || may_hang {
-            keeper.channel.returns.spare_once(&keeper.shared.stream.client, &mut tokens);
+            keeper.state.returns.spare_once(&keeper.shared.stream.client, &mut tokens);
         }
 
         if keeper.is_recalled() {
-            keeper.channel.returns.recalled.add(&keeper.shared.stream.client, HOLD_BACK);
+            keeper.state.returns.recalled.add(&keeper.shared.stream.client, HOLD_BACK);
         }
 
         // Each goes to the front of the queue.

@@ -66,7 +66,7 @@ impl Keeper {
         }
 
         let Shared { stream, life, .. } = &*self.shared;
-        let holders = self.delivery.replacements.holders(&self.channel.queue, &stream.session, *life).await?;
+        let holders = self.delivery.replacements.holders(&self.state.queue, &stream.session, *life).await?;
         if !holders.is_empty() {
             self.shared.unread(|unread| unread.extends = true);
         }

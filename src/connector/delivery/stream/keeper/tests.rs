@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::Instant;
 
 use self::worker::{Library, Worker};
-use super::Reader;
+use super::ClientLibrary;
 use crate::{
     broker::LeaseToken,
     connector::{ConnectorConfig, delivery::stream::unread::Unread, rig::Rig},
@@ -68,12 +68,12 @@ impl World {
 
     async fn unread(&self) -> i64 {
         let entry = self.rig.connector.resources.subscription(&self.subscription).await.unwrap();
-        self.rig.connector.delivery.channel(&entry.queue).meter.unread.load(std::sync::atomic::Ordering::Relaxed)
+        self.rig.connector.delivery.state(&entry.queue).meter.unread.load(std::sync::atomic::Ordering::Relaxed)
     }
 }
 
 /// A library that is sent more than it reads, because it announces no limit.
-fn overfilled(reader: Reader) -> Library {
+fn overfilled(reader: ClientLibrary) -> Library {
     Library { announced_limit: 0, ..Library::new(reader, 1) }
 }
 
@@ -93,10 +93,18 @@ async fn busy_worker(world: &World, library: Library, unread: usize) -> Worker {
 }
 
 fn random_library(random: &mut StdRng) -> Library {
-    let reader =
-        *[Reader::NodeJs, Reader::Python, Reader::Go, Reader::Rust, Reader::Ruby, Reader::CSharp].choose(random).unwrap();
+    let reader = *[
+        ClientLibrary::NodeJs,
+        ClientLibrary::Python,
+        ClientLibrary::Go,
+        ClientLibrary::Rust,
+        ClientLibrary::Ruby,
+        ClientLibrary::CSharp,
+    ]
+    .choose(random)
+    .unwrap();
     let mut library = Library::new(reader, *[1, 3, 5, 10].choose(random).unwrap());
-    if reader == Reader::Rust {
+    if reader == ClientLibrary::Rust {
         library.receipt_delay = Some(Duration::from_millis(random.random_range(0..3000)));
     }
     if random.random_bool(0.3) {
@@ -149,7 +157,7 @@ async fn clients_that_pause_run_each_job_once_at_its_first_attempt() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_without_receipts_sees_plain_expiry() {
-    for reader in [Reader::Other, Reader::Python, Reader::PythonOrGenerated, Reader::CSharp] {
+    for reader in [ClientLibrary::Other, ClientLibrary::Python, ClientLibrary::PythonOrGenerated, ClientLibrary::CSharp] {
         let world = World::new(0, |_| {}).await;
         let library = Library { receipt_delay: None, announced_limit: 2, ..Library::new(reader, 100) };
         let mut worker = world.worker("plain", library).await;
@@ -167,7 +175,7 @@ async fn a_client_without_receipts_sees_plain_expiry() {
 async fn python_gets_nothing_while_it_would_not_read_unless_it_sends_no_receipts() {
     for (receipt_delay, outstanding) in [(Some(Duration::ZERO), 9), (None, 10)] {
         let world = World::new(20, |_| {}).await;
-        let mut worker = world.worker("python", Library { receipt_delay, ..Library::new(Reader::Python, 10) }).await;
+        let mut worker = world.worker("python", Library { receipt_delay, ..Library::new(ClientLibrary::Python, 10) }).await;
         let mut durations = [Duration::ZERO].into_iter();
         for _ in 0..16 {
             world.step().await;
@@ -180,7 +188,7 @@ async fn python_gets_nothing_while_it_would_not_read_unless_it_sends_no_receipts
 #[tokio::test(start_paused = true)]
 async fn node_js_gets_nothing_on_its_busy_streams_once_one_has_unread_messages() {
     let world = World::new(0, |_| {}).await;
-    let mut worker = busy_worker(&world, Library { streams: 2, ..overfilled(Reader::NodeJs) }, 1).await;
+    let mut worker = busy_worker(&world, Library { streams: 2, ..overfilled(ClientLibrary::NodeJs) }, 1).await;
     world.run(10, [&mut worker], HOUR).await;
 
     world.rig.publish(&["for another worker"]).await;
@@ -190,11 +198,11 @@ async fn node_js_gets_nothing_on_its_busy_streams_once_one_has_unread_messages()
 
 #[tokio::test(start_paused = true)]
 async fn unread_messages_go_to_an_idle_worker_within_five_minutes() {
-    let five_streams = Library { streams: 5, ..overfilled(Reader::NodeJs) };
-    for library in [five_streams, overfilled(Reader::Go)] {
+    let five_streams = Library { streams: 5, ..overfilled(ClientLibrary::NodeJs) };
+    for library in [five_streams, overfilled(ClientLibrary::Go)] {
         let world = World::new(0, |_| {}).await;
         let mut busy = busy_worker(&world, library, 20).await;
-        let mut idle = world.worker("idle", Library::new(Reader::Go, 10)).await;
+        let mut idle = world.worker("idle", Library::new(ClientLibrary::Go, 10)).await;
 
         world.run(200, [&mut busy, &mut idle], Duration::ZERO).await;
         assert_eq!((world.unread().await, idle.runs.len()), (20, 0));
@@ -208,7 +216,7 @@ async fn unread_messages_go_to_an_idle_worker_within_five_minutes() {
 #[tokio::test(start_paused = true)]
 async fn unread_messages_stay_with_their_stream_while_no_other_worker_is_idle() {
     let world = World::new(0, |_| {}).await;
-    let mut worker = busy_worker(&world, Library { streams: 5, ..overfilled(Reader::NodeJs) }, 1).await;
+    let mut worker = busy_worker(&world, Library { streams: 5, ..overfilled(ClientLibrary::NodeJs) }, 1).await;
 
     world.run(330, [&mut worker], HOUR).await;
     assert_eq!((world.unread().await, worker.opened_streams), (1, 5));
@@ -217,7 +225,7 @@ async fn unread_messages_stay_with_their_stream_while_no_other_worker_is_idle() 
 #[tokio::test(start_paused = true)]
 async fn node_js_gets_new_leases_before_their_longest_life_is_over() {
     let world = World::new(0, |options| options.max_ack_extension_seconds = 40).await;
-    let mut worker = world.worker("node", overfilled(Reader::NodeJs)).await;
+    let mut worker = world.worker("node", overfilled(ClientLibrary::NodeJs)).await;
     for job in ["first", "second", "third", "fourth"] {
         world.rig.publish(&[job]).await;
         world.run(1, [&mut worker], Duration::from_secs(15)).await;
@@ -230,13 +238,13 @@ async fn node_js_gets_new_leases_before_their_longest_life_is_over() {
 #[tokio::test(start_paused = true)]
 async fn a_message_that_is_unread_when_its_client_leaves_is_spared_one_attempt() {
     let world = World::new(0, |_| {}).await;
-    let mut first = busy_worker(&world, overfilled(Reader::Go), 1).await;
+    let mut first = busy_worker(&world, overfilled(ClientLibrary::Go), 1).await;
     world.run(20, [&mut first], HOUR).await;
     drop(first);
     world.run(5, [], HOUR).await;
 
     // The next worker crashes on it, behind a proxy.
-    let mut second = world.worker("next", Library { receipt_delay: Some(HOUR), ..Library::new(Reader::Go, 1) }).await;
+    let mut second = world.worker("next", Library { receipt_delay: Some(HOUR), ..Library::new(ClientLibrary::Go, 1) }).await;
     world.run(1, [&mut second], HOUR).await;
     assert_eq!(second.runs, [("waiting".to_owned(), 1)]);
     drop(second);
@@ -244,7 +252,7 @@ async fn a_message_that_is_unread_when_its_client_leaves_is_spared_one_attempt()
     assert_eq!(world.available().await, [2, 2]);
 
     let world = World::new(0, |_| {}).await;
-    let mut worker = busy_worker(&world, overfilled(Reader::Go), 1).await;
+    let mut worker = busy_worker(&world, overfilled(ClientLibrary::Go), 1).await;
     world.run(20, [&mut worker], HOUR).await;
     worker.crash();
     world.run(6, [], HOUR).await;
@@ -257,7 +265,7 @@ async fn a_job_that_crashes_its_worker_before_the_receipt_uses_its_attempts() {
     for (is_proxied, expected) in [(false, [1, 2, 3]), (true, [1, 1, 2])] {
         let world = World::new(1, |_| {}).await;
         for attempt in expected {
-            let library = Library { receipt_delay: Some(HOUR), ..Library::new(Reader::NodeJs, 1) };
+            let library = Library { receipt_delay: Some(HOUR), ..Library::new(ClientLibrary::NodeJs, 1) };
             let mut worker = world.worker("node", library).await;
             world.run(1, [&mut worker], HOUR).await;
             assert_eq!(worker.runs, [("0".to_owned(), attempt)]);
@@ -274,7 +282,7 @@ async fn a_job_that_crashes_its_worker_before_the_receipt_uses_its_attempts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_extends_only_long_jobs_keeps_a_short_one_until_its_deadline() {
-    for reader in [Reader::Other, Reader::Python, Reader::PythonOrGenerated, Reader::CSharp] {
+    for reader in [ClientLibrary::Other, ClientLibrary::Python, ClientLibrary::PythonOrGenerated, ClientLibrary::CSharp] {
         let world = World::new(1, |_| {}).await;
         let library = Library { receipt_delay: Some(Duration::from_secs(9)), ..Library::new(reader, 10) };
         let mut worker = world.worker("lazy", library).await;
@@ -291,7 +299,7 @@ async fn a_client_that_extends_only_long_jobs_keeps_a_short_one_until_its_deadli
 #[tokio::test(start_paused = true)]
 async fn python_can_fill_its_limit_after_a_close() {
     let world = World::new(8, |options| options.stream_close_seconds = 20).await;
-    let mut worker = world.worker("python", Library::new(Reader::Python, 10)).await;
+    let mut worker = world.worker("python", Library::new(ClientLibrary::Python, 10)).await;
     world.run(25, [&mut worker], HOUR).await;
 
     world.rig.publish(&["ninth", "tenth"]).await;
@@ -302,7 +310,7 @@ async fn python_can_fill_its_limit_after_a_close() {
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_opened_before_a_receipt_keeps_its_unread_messages_after_its_close() {
     let world = World::new(4, |options| options.stream_close_seconds = 20).await;
-    let library = Library { receipt_delay: Some(Duration::from_secs(2)), ..Library::new(Reader::Python, 2) };
+    let library = Library { receipt_delay: Some(Duration::from_secs(2)), ..Library::new(ClientLibrary::Python, 2) };
     let mut worker = world.worker("python", library).await;
     let duration = Duration::from_secs(40);
 
@@ -326,7 +334,7 @@ async fn a_closed_stream_keeps_its_unread_messages_while_its_client_is_between_j
     // The client holds no read message from an ack until the next receipt: briefly but often, or for several checks.
     for (receipt_delay, duration) in [(STEP, 2 * STEP), (Duration::from_secs(2), Duration::from_secs(5))] {
         let world = World::new(0, |options| options.stream_close_seconds = 5).await;
-        let library = Library { receipt_delay: Some(receipt_delay), ..overfilled(Reader::Python) };
+        let library = Library { receipt_delay: Some(receipt_delay), ..overfilled(ClientLibrary::Python) };
         let mut worker = world.worker("python", library).await;
 
         // Each job gets a response of its own.
@@ -347,7 +355,7 @@ async fn a_closed_stream_keeps_its_unread_messages_while_its_client_is_between_j
 #[tokio::test(start_paused = true)]
 async fn a_drain_leaves_node_js_the_job_that_blocks_its_event_loop() {
     let world = World::new(1, |_| {}).await;
-    let _blocked = world.worker("node", Library::new(Reader::NodeJs, 1)).await;
+    let _blocked = world.worker("node", Library::new(ClientLibrary::NodeJs, 1)).await;
     world.run(1, [], HOUR).await;
 
     let connector = world.rig.connector.clone();
@@ -359,7 +367,9 @@ async fn a_drain_leaves_node_js_the_job_that_blocks_its_event_loop() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_releases_what_node_js_drops_and_leaves_the_rest_to_expire() {
-    for (reader, available) in [(Reader::NodeJs, vec![1; 3]), (Reader::Python, vec![2; 3]), (Reader::Go, vec![2; 3])] {
+    for (reader, available) in
+        [(ClientLibrary::NodeJs, vec![1; 3]), (ClientLibrary::Python, vec![2; 3]), (ClientLibrary::Go, vec![2; 3])]
+    {
         let world = World::new(0, |_| {}).await;
         let mut worker = busy_worker(&world, overfilled(reader), 3).await;
         let other = world.rig.node("n2", |_| {}).await;
@@ -378,7 +388,7 @@ async fn a_drain_releases_what_node_js_drops_and_leaves_the_rest_to_expire() {
 async fn a_drain_releases_what_a_client_dropped_when_it_opened_its_next_stream() {
     let world = World::new(0, |options| options.stream_close_seconds = 20).await;
     let other = world.rig.node("n2", |_| {}).await;
-    let mut worker = busy_worker(&world, overfilled(Reader::Go), 3).await;
+    let mut worker = busy_worker(&world, overfilled(ClientLibrary::Go), 3).await;
     while worker.has_open_stream() {
         world.step().await;
         worker.step(|| HOUR).await;
@@ -400,7 +410,7 @@ async fn a_drain_releases_what_a_client_dropped_when_it_opened_its_next_stream()
 
 #[test]
 fn a_client_that_keeps_up_causes_no_check() {
-    let mut unread = Unread::new(Reader::Python);
+    let mut unread = Unread::new(ClientLibrary::Python);
     let mut now = Instant::now();
     for lease in 0..1000 {
         let token = |sequence| LeaseToken { transaction: 0, sequence, lease, attempt: 1 };

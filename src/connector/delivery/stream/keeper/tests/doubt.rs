@@ -15,14 +15,14 @@ fn attempts(worker: &Worker) -> Vec<u32> {
 #[tokio::test(start_paused = true)]
 async fn the_messages_of_a_hung_node_js_go_to_a_live_worker_after_a_missed_heartbeat() {
     let world = World::new(0, |_| {}).await;
-    let mut hung = world.worker("hung", Library { is_proxied: true, ..Library::new(Reader::NodeJs, 5) }).await;
+    let mut hung = world.worker("hung", Library { is_proxied: true, ..Library::new(ClientLibrary::NodeJs, 5) }).await;
     world.step().await;
     for job in 0..5 {
         world.rig.publish(&[&job.to_string()]).await;
     }
 
     world.run(55, [], HOUR).await;
-    let mut live = world.worker("live", Library::new(Reader::Go, 10)).await;
+    let mut live = world.worker("live", Library::new(ClientLibrary::Go, 10)).await;
     world.run(1, [&mut live], Duration::ZERO).await;
     assert_eq!(attempts(&live), [2; 5]);
 
@@ -36,7 +36,7 @@ async fn the_messages_of_a_hung_node_js_go_to_a_live_worker_after_a_missed_heart
 
 #[tokio::test(start_paused = true)]
 async fn jobs_that_follow_a_purge_run_once() {
-    for reader in [Reader::Python, Reader::NodeJs, Reader::Ruby] {
+    for reader in [ClientLibrary::Python, ClientLibrary::NodeJs, ClientLibrary::Ruby] {
         let world = World::new(3, |_| {}).await;
         let mut worker = world.worker("busy", Library { streams: 1, ..Library::new(reader, 3) }).await;
         world.run(3, [&mut worker], 150 * SECOND).await;
@@ -55,7 +55,7 @@ async fn jobs_that_follow_a_purge_run_once() {
 #[tokio::test(start_paused = true)]
 async fn jobs_expire_after_go_has_stopped_extending_them() {
     let world = World::new(2, |_| {}).await;
-    let mut worker = world.worker("go", Library::new(Reader::Go, 2)).await;
+    let mut worker = world.worker("go", Library::new(ClientLibrary::Go, 2)).await;
     world.run(3, [&mut worker], HOUR).await;
 
     // Its handlers hang, and its heartbeats go on.
@@ -68,10 +68,10 @@ async fn jobs_expire_after_go_has_stopped_extending_them() {
 
 #[tokio::test(start_paused = true)]
 async fn a_message_is_not_recalled_from_a_client_that_would_read_it_later() {
-    for reader in [Reader::Python, Reader::CSharp, Reader::Ruby, Reader::Java, Reader::Rust] {
+    for reader in [ClientLibrary::Python, ClientLibrary::CSharp, ClientLibrary::Ruby, ClientLibrary::Java, ClientLibrary::Rust] {
         let world = World::new(0, |options| options.stream_close_seconds = 400).await;
         let mut busy = busy_worker(&world, overfilled(reader), 3).await;
-        let mut idle = world.worker("idle", Library::new(Reader::Go, 10)).await;
+        let mut idle = world.worker("idle", Library::new(ClientLibrary::Go, 10)).await;
 
         world.run(500, [&mut busy, &mut idle], Duration::ZERO).await;
         assert_eq!((world.unread().await, idle.runs.len()), (3, 0), "{reader:?}");
@@ -82,8 +82,8 @@ async fn a_message_is_not_recalled_from_a_client_that_would_read_it_later() {
 async fn exactly_once_delivery_allows_a_recall_after_one_deadline() {
     let world = World::new(0, |_| {}).await;
     world.rig.update(&world.subscription, |subscription| subscription.enable_exactly_once_delivery = true).await;
-    let mut busy = busy_worker(&world, overfilled(Reader::Python), 3).await;
-    let mut idle = world.worker("idle", Library::new(Reader::Go, 10)).await;
+    let mut busy = busy_worker(&world, overfilled(ClientLibrary::Python), 3).await;
+    let mut idle = world.worker("idle", Library::new(ClientLibrary::Go, 10)).await;
 
     world.run(25, [&mut busy, &mut idle], Duration::ZERO).await;
     assert_eq!(attempts(&idle), [1; 3]);
@@ -92,7 +92,7 @@ async fn exactly_once_delivery_allows_a_recall_after_one_deadline() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_keeps_reopening_its_stream_uses_no_attempt() {
     let world = World::new(0, |_| {}).await;
-    let mut worker = busy_worker(&world, overfilled(Reader::Go), 3).await;
+    let mut worker = busy_worker(&world, overfilled(ClientLibrary::Go), 3).await;
     for _ in 0..6 {
         worker.resubscribe();
         world.run(30, [&mut worker], HOUR).await;
@@ -109,7 +109,7 @@ async fn old_python_keeps_only_the_messages_that_it_leaves_near_its_limit() {
     for (running, unread) in [(4, 1), (3, 0)] {
         let world = World::new(running, |_| {}).await;
         let mut worker =
-            world.worker("old", Library { announced_limit: 5, ..Library::new(Reader::PythonOrGenerated, running) }).await;
+            world.worker("old", Library { announced_limit: 5, ..Library::new(ClientLibrary::PythonOrGenerated, running) }).await;
         world.run(1, [&mut worker], HOUR).await;
 
         world.rig.publish(&["unread"]).await;
@@ -122,7 +122,7 @@ async fn old_python_keeps_only_the_messages_that_it_leaves_near_its_limit() {
 async fn behind_a_proxy_node_js_keeps_the_messages_that_can_hide_a_close() {
     for (size, available) in [(100, vec![1]), (100_000, Vec::new())] {
         let world = World::new(0, |options| options.stream_close_seconds = 20).await;
-        let mut worker = world.worker("node", Library { is_proxied: true, ..overfilled(Reader::NodeJs) }).await;
+        let mut worker = world.worker("node", Library { is_proxied: true, ..overfilled(ClientLibrary::NodeJs) }).await;
         world.rig.publish(&["long"]).await;
         world.run(1, [&mut worker], HOUR).await;
         world.rig.publish(&[&"x".repeat(size)]).await;
@@ -140,7 +140,7 @@ async fn behind_a_proxy_node_js_keeps_the_messages_that_can_hide_a_close() {
 #[tokio::test(start_paused = true)]
 async fn behind_a_proxy_a_closed_stream_without_a_job_keeps_a_large_message_for_four_minutes() {
     let world = World::new(0, |options| options.stream_close_seconds = 20).await;
-    let library = Library { is_proxied: true, ..Library::new(Reader::NodeJs, 1) };
+    let library = Library { is_proxied: true, ..Library::new(ClientLibrary::NodeJs, 1) };
     let mut worker = world.worker("node", library).await;
     world.rig.publish(&["long"]).await;
     world.run(1, [&mut worker], HOUR).await;
@@ -163,13 +163,13 @@ async fn behind_a_proxy_a_closed_stream_without_a_job_keeps_a_large_message_for_
 #[tokio::test(start_paused = true)]
 async fn behind_a_proxy_a_message_that_can_hide_a_close_is_not_recalled() {
     let world = World::new(0, |_| {}).await;
-    let mut busy = world.worker("busy", Library { is_proxied: true, ..overfilled(Reader::NodeJs) }).await;
+    let mut busy = world.worker("busy", Library { is_proxied: true, ..overfilled(ClientLibrary::NodeJs) }).await;
     for job in ["long", &"x".repeat(100_000)] {
         world.rig.publish(&[job]).await;
         world.run(1, [&mut busy], HOUR).await;
     }
 
-    let mut idle = world.worker("idle", Library::new(Reader::Go, 10)).await;
+    let mut idle = world.worker("idle", Library::new(ClientLibrary::Go, 10)).await;
     world.run(330, [&mut busy, &mut idle], Duration::ZERO).await;
     assert_eq!((world.unread().await, busy.opened_streams), (1, 1));
 }
@@ -177,7 +177,7 @@ async fn behind_a_proxy_a_message_that_can_hide_a_close_is_not_recalled() {
 #[tokio::test(start_paused = true)]
 async fn the_label_ends_the_renewals_of_a_closed_stream() {
     let world = World::new(0, |options| options.stream_close_seconds = 20).await;
-    let mut worker = busy_worker(&world, overfilled(Reader::Python), 3).await;
+    let mut worker = busy_worker(&world, overfilled(ClientLibrary::Python), 3).await;
     world.run(40, [&mut worker], HOUR).await;
     assert_eq!((worker.has_open_stream(), world.unread().await), (false, 3));
 
@@ -192,7 +192,7 @@ async fn the_label_turns_off_the_release_after_a_client_leaves() {
     let world = World::new(0, |_| {}).await;
     let labels = [("landline-unread".into(), "expire".into())];
     world.rig.update(&world.subscription, |subscription| subscription.labels = labels.into()).await;
-    drop(busy_worker(&world, overfilled(Reader::Go), 1).await);
+    drop(busy_worker(&world, overfilled(ClientLibrary::Go), 1).await);
 
     world.run(6, [], HOUR).await;
     assert_eq!(world.available().await, Vec::<u32>::new());

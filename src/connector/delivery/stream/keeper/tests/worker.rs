@@ -22,7 +22,7 @@ const HEARTBEAT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Library {
-    pub reader: Reader,
+    pub reader: ClientLibrary,
     pub streams: usize,
     pub limit: usize,
     /// What it tells the node; 0 for no limit.
@@ -36,9 +36,9 @@ pub struct Library {
 }
 
 impl Library {
-    pub fn new(reader: Reader, limit: usize) -> Self {
-        let streams = if reader == Reader::NodeJs { limit.min(5) } else { 1 };
-        let has_hysteresis = matches!(reader, Reader::Python | Reader::PythonOrGenerated | Reader::Ruby);
+    pub fn new(reader: ClientLibrary, limit: usize) -> Self {
+        let streams = if reader == ClientLibrary::NodeJs { limit.min(5) } else { 1 };
+        let has_hysteresis = matches!(reader, ClientLibrary::Python | ClientLibrary::PythonOrGenerated | ClientLibrary::Ruby);
         let resumes_below = if has_hysteresis { (limit * 4).div_ceil(5) } else { limit };
         Self {
             reader,
@@ -104,7 +104,7 @@ impl Worker {
         while self.streams.len() < self.library.streams && !self.delivery.draining.is_cancelled() {
             let name = self.name.clone();
             let Library { reader, is_proxied, .. } = self.library;
-            let is_tag_shared = is_proxied && reader == Reader::NodeJs;
+            let is_tag_shared = is_proxied && reader == ClientLibrary::NodeJs;
             let tag = ClientTag::new(if is_tag_shared { "forwarded" } else { &name });
             let client = Client { tag, is_tag_shared, is_proxied, address: name.clone(), id: name, reader, ..Client::default() };
             let opening = Opening {
@@ -177,7 +177,7 @@ impl Worker {
         }
 
         self.heartbeat_at = now + HEARTBEAT;
-        if self.library.reader == Reader::Go {
+        if self.library.reader == ClientLibrary::Go {
             self.streams.retain(|stream| !stream.transport.is_finished());
         }
         for stream in &self.streams {
@@ -191,7 +191,7 @@ impl Worker {
     }
 
     fn read(&mut self) -> Option<Vec<Delivered>> {
-        if self.library.reader == Reader::NodeJs {
+        if self.library.reader == ClientLibrary::NodeJs {
             self.streams.retain(|stream| !stream.transport.is_finished());
         }
         if self.is_paused {
