@@ -1,5 +1,5 @@
 //! Whatever bytes come in, nothing panics and what is accepted means what it says. `LANDLINE_FUZZ_CASES` sets how many
-//! inputs each target gets; `tests/steps/fuzz` runs the targets with many.
+//! inputs each target gets; `tests/support/steps/fuzz` runs the targets with many.
 
 use std::{convert::Infallible, sync::LazyLock, time::Instant};
 

@@ -18,7 +18,7 @@ import servers
 from backlog import HTTP, SUBSCRIPTION, TOPIC, Json, bench, call
 from backup import BROKERS, broker, node, run
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "exports"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "system/exports"))
 from deployment import SeaweedFS
 
 

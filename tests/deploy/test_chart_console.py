@@ -122,7 +122,7 @@ class RunningNode(unittest.TestCase):
         self.port = free_port()
 
     def start_provider(self, credentials: list[str]) -> str:
-        """It records the client's credentials and rejects every code. tests/console uses a real provider."""
+        """It records the client's credentials and rejects every code. tests/system/console uses a real provider."""
         port = free_port()
         issuer = f"http://127.0.0.1:{port}"
         endpoints = {name: f"{issuer}/{name}" for name in ("authorization_endpoint", "token_endpoint", "jwks_uri")}

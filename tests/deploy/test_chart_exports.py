@@ -1,4 +1,4 @@
-"""The `exports` values. tests/kubernetes runs a node with them."""
+"""The `exports` values. tests/deploy/kubernetes runs a node with them."""
 
 import re
 import unittest

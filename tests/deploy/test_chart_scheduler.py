@@ -1,4 +1,4 @@
-"""The CronJobs of `scheduler`. tests/kubernetes runs them."""
+"""The CronJobs of `scheduler`. tests/deploy/kubernetes runs them."""
 
 import re
 import unittest

@@ -1,4 +1,4 @@
-"""How the chart reads its values, what it warns about, and its optional objects. tests/kubernetes uses a cluster."""
+"""How the chart reads its values, what it warns about, and its optional objects. tests/deploy/kubernetes uses a cluster."""
 
 import re
 import shutil

@@ -166,7 +166,7 @@ class Monitoring(unittest.TestCase):
             taken |= cells
 
     def test_alerts_report_pods_and_jobs_that_never_reach_a_node(self):
-        """The other alerts are tested with running nodes, in tests/alerts."""
+        """The other alerts are tested with running nodes, in tests/deploy/alerts."""
         for name in ("landline", "queue"):
             values = {"fullnameOverride": name, "backup": {"maxAgeHours": 2}}
             namespaces = ["crashing", "unrelated", "good", "running", "failed", "first", "stale", "never"]

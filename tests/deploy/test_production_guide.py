@@ -1,4 +1,4 @@
-"""The files that the production guide creates. tests/kubernetes installs them, and tests/manual runs those for a host."""
+"""The files that the production guide creates. tests/deploy/kubernetes installs them, and tests/docs/manual runs those for a host."""
 
 import json
 import os

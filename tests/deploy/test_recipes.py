@@ -15,7 +15,7 @@ from support import BINARY, ROOT, Node
 from test_keda import documents
 from test_monitoring import RULES, promtool
 
-sys.path.append(str(ROOT / "tests/manual"))
+sys.path.append(str(ROOT / "tests/docs/manual"))
 from pages import code_blocks  # noqa: E402
 
 

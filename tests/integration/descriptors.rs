@@ -1,6 +1,6 @@
 //! The API's descriptors against those of the official Python packages, fact by fact.
 //!
-//! `tests/snapshots/descriptors.txt` holds the facts of the packages, printed by `tests/snapshots/descriptors.py`.
+//! `tests/support/snapshots/descriptors.txt` holds the facts of the packages, printed by `tests/support/snapshots/descriptors.py`.
 
 use std::{collections::BTreeSet, path::PathBuf, process::Command};
 
@@ -14,7 +14,7 @@ use prost_reflect::{
 const NEWER: [&str; 0] = [];
 
 fn snapshots_dir() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/snapshots")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/support/snapshots")
 }
 
 fn type_of(field: &FieldDescriptor) -> String {
@@ -92,7 +92,7 @@ fn service_facts(service: &ServiceDescriptor, facts: &mut BTreeSet<String>) {
 /// Packages that are no part of the API: what the compiler supplies, the server's own methods, and what KEDA asks.
 const OTHERS: [&str; 3] = ["google.protobuf", "landline.v1", "externalscaler"];
 
-/// Whether a file is part of Cloud Monitoring, which `tests/monitoring` checks with Google's clients.
+/// Whether a file is part of Cloud Monitoring, which `tests/clients/monitoring` checks with Google's clients.
 fn is_monitoring(file: &FileDescriptor) -> bool {
     let prefixes = ["google/monitoring/", "google/api/label.", "google/api/metric.", "google/api/monitored_resource."];
     prefixes.iter().any(|prefix| file.name().starts_with(prefix))

@@ -1,4 +1,4 @@
-//! Export subscriptions. SeaweedFS, Apache's Python library and node failures are in `tests/exports`.
+//! Export subscriptions. SeaweedFS, Apache's Python library and node failures are in `tests/system/exports`.
 
 mod blame;
 mod durability;

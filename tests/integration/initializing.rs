@@ -1,4 +1,4 @@
-//! What `landline init` writes, keeps and rejects. tests/deploy, tests/manual and tests/kubernetes run its results.
+//! What `landline init` writes, keeps and rejects. tests/deploy, tests/docs/manual and tests/deploy/kubernetes run its results.
 
 use std::{
     collections::BTreeMap,

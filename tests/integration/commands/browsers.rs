@@ -1,4 +1,4 @@
-//! What web pages and proxies can do with a local node. `tests/console` makes such requests in a real browser.
+//! What web pages and proxies can do with a local node. `tests/system/console` makes such requests in a real browser.
 
 use crate::{
     fixture::{Backend, Fixture, message::texts},

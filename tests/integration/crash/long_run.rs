@@ -1,4 +1,4 @@
-//! The whole fault matrix in an order chosen by a seed, with strict bounds. tests/steps/crash runs it and describes its variables.
+//! The whole fault matrix in an order chosen by a seed, with strict bounds. tests/support/steps/crash runs it and describes its variables.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +22,7 @@ macro_rules! long_runs {
     ($($name:ident $store:ident),+) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "takes minutes, and needs brokers, load balancers and Google's clients; run tests/steps/crash"]
+            #[ignore = "takes minutes, and needs brokers, load balancers and Google's clients; run tests/support/steps/crash"]
             async fn $name() {
                 behind_each_balancer(StoreKind::$store).await;
             }

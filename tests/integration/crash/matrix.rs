@@ -33,7 +33,7 @@ fn production(store: StoreKind) -> Layout {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Traefik, PostgreSQL and Google's clients; run tests/steps/crash short"]
+#[ignore = "needs Traefik, PostgreSQL and Google's clients; run tests/support/steps/crash short"]
 async fn embedded_behind_traefik() {
     let layout = Layout { store: StoreKind::Embedded, balancer: BalancerKind::Traefik, node_scope: false, secured: false };
     let rounds = ["endpoint:full+node-0:killed", "stream:frozen", "node-0:restarted", "undo:killed", "other-endpoints:frozen"];
@@ -41,7 +41,7 @@ async fn embedded_behind_traefik() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs nginx, Redis, PostgreSQL and Google's clients; run tests/steps/crash short"]
+#[ignore = "needs nginx, Redis, PostgreSQL and Google's clients; run tests/support/steps/crash short"]
 async fn redis_behind_nginx() {
     let layout = Layout { store: StoreKind::Redis, balancer: BalancerKind::Nginx, node_scope: false, secured: false };
     let rounds = [
@@ -57,28 +57,28 @@ async fn redis_behind_nginx() {
 
 /// The acks of the pushes that were in flight arrive after their leases have expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs HAProxy and PostgreSQL; run tests/steps/crash short"]
+#[ignore = "needs HAProxy and PostgreSQL; run tests/support/steps/crash short"]
 async fn postgres_with_an_outage_longer_than_a_lease() {
     let layout = Layout { store: StoreKind::Postgres, balancer: BalancerKind::Haproxy, node_scope: false, secured: false };
     survives(layout, &[], &["endpoint:slow+primary:killed@17", "undo:killed"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs HAProxy, Redis and PostgreSQL; run tests/steps/crash short"]
+#[ignore = "needs HAProxy, Redis and PostgreSQL; run tests/support/steps/crash short"]
 async fn sentinel_in_production() {
     let round = if has_namespaces() { "zone:cut@10" } else { "primary:lagging" };
     survives(production(StoreKind::Sentinel), &[], &[round]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs HAProxy, Redis, PostgreSQL and Google's clients; run tests/steps/crash short"]
+#[ignore = "needs HAProxy, Redis, PostgreSQL and Google's clients; run tests/support/steps/crash short"]
 async fn redis_cluster_in_production_and_node_scope() {
     let round = if has_namespaces() { "node-0:vanished" } else { "node-0:killed" };
     survives(Layout { node_scope: true, ..production(StoreKind::Cluster) }, &["go"], &[round]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs HAProxy, PostgreSQL and Google's clients; run tests/steps/crash short"]
+#[ignore = "needs HAProxy, PostgreSQL and Google's clients; run tests/support/steps/crash short"]
 async fn postgres_standby_in_production() {
     survives(production(StoreKind::Standby), &["python"], &["node-0:killed", "primary:demoted"]).await;
 }

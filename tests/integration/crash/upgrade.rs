@@ -1,4 +1,4 @@
-//! A rolling upgrade from a released binary and a rollback to it, under the auditor. `tests/steps/upgrade` runs these tests.
+//! A rolling upgrade from a released binary and a rollback to it, under the auditor. `tests/support/steps/upgrade` runs these tests.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use crate::replaced_streams::{assert_full, read, worker};
 const DEADLINE: Duration = Duration::from_secs(240);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a released binary; run tests/steps/upgrade"]
+#[ignore = "needs a released binary; run tests/support/steps/upgrade"]
 async fn redis() {
     let directory = tempfile::tempdir().unwrap();
     let server = Redis::start(directory.path());
@@ -33,7 +33,7 @@ async fn redis() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a released binary; run tests/steps/upgrade"]
+#[ignore = "needs a released binary; run tests/support/steps/upgrade"]
 async fn redis_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = RedisCluster::start(directory.path());
@@ -41,7 +41,7 @@ async fn redis_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a released binary; run tests/steps/upgrade"]
+#[ignore = "needs a released binary; run tests/support/steps/upgrade"]
 async fn redis_sharing() {
     let directory = tempfile::tempdir().unwrap();
     let server = Redis::start(directory.path());
@@ -65,7 +65,7 @@ async fn redis_sharing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a released binary; run tests/steps/upgrade"]
+#[ignore = "needs a released binary; run tests/support/steps/upgrade"]
 async fn postgres() {
     let (directory, server) = (tempfile::tempdir().unwrap(), Postgres::start(""));
     upgrade_and_roll_back(&server.url(), &[], Some(&server), directory.path()).await;

@@ -1,7 +1,7 @@
 //! Deterministic simulation: the real engine on a simulated disk and clock, on one thread, driven by one seed.
 //!
 //! `world` chooses among calls, background work and faults, `scheduling` runs them only when they are woken, `workload` makes the
-//! calls, `oracle` knows which results are allowed, and `ending` checks liveness. `tests/steps/simulate` runs more seeds or
+//! calls, `oracle` knows which results are allowed, and `ending` checks liveness. `tests/support/steps/simulate` runs more seeds or
 //! replays one.
 
 mod duplicates;
@@ -30,7 +30,7 @@ fn run_many(seeds: Range<u64>, crashes: u64, trace: bool) -> Counts {
     let mut total = Counts::from([("crashes", 0)]);
     for seed in seeds {
         let Ok((counts, _)) = std::panic::catch_unwind(|| run(seed, None, trace)) else {
-            panic!("seed {seed} failed after {} crashes; replay it with `tests/steps/simulate --seed {seed}`", total["crashes"]);
+            panic!("seed {seed} failed after {} crashes; replay it with `tests/support/steps/simulate --seed {seed}`", total["crashes"]);
         };
         counts.into_iter().chain([("seeds", 1)]).for_each(|(name, count)| *total.entry(name).or_default() += count);
         if total["crashes"] >= crashes {

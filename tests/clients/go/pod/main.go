@@ -1,4 +1,4 @@
-// A pod for tests/leftovers: it creates its own subscription, acknowledges every message and never cleans up.
+// A pod for tests/clients/leftovers: it creates its own subscription, acknowledges every message and never cleans up.
 //
 // The arguments are PROJECT TOPIC SUBSCRIPTION LEASE. It prints "created", and then "received DATA" for each delivery.
 package main

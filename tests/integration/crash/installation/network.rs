@@ -1,6 +1,6 @@
 //! Machines in network namespaces, joined by a bridge, and packet filters between them.
 //!
-//! tests/steps/crash starts each test in an empty network namespace. That one holds the bridge, the load balancer, the clients and the
+//! tests/support/steps/crash starts each test in an empty network namespace. That one holds the bridge, the load balancer, the clients and the
 //! destinations. Where namespaces are not permitted, every machine is the loopback interface and no packets can be filtered.
 
 use std::{
@@ -118,7 +118,7 @@ impl Filter {
     }
 
     fn install(host: Host, sets: &str, rules: &str) -> Self {
-        assert!(has_namespaces(), "packet filters need the network namespace that tests/steps/crash creates");
+        assert!(has_namespaces(), "packet filters need the network namespace that tests/support/steps/crash creates");
         let table = format!("fault{}", rand::random::<u32>());
         shell(
             host,

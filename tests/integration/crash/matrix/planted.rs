@@ -175,7 +175,7 @@ async fn contradict_responses(run: &Run) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs HAProxy and PostgreSQL; run tests/steps/crash short"]
+#[ignore = "needs HAProxy and PostgreSQL; run tests/support/steps/crash short"]
 async fn breaches_of_safety_are_found() {
     let findings = [
         (Rule::Loss, "push:"),
@@ -222,7 +222,7 @@ async fn freeze_node(run: &mut Run) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs HAProxy and PostgreSQL; run tests/steps/crash short"]
+#[ignore = "needs HAProxy and PostgreSQL; run tests/support/steps/crash short"]
 async fn breaches_of_liveness_are_found() {
     let unserved = [(Rule::Isolation, "quiet-0"), (Rule::Isolation, "push"), (Rule::Recovery, "push")];
     let bystander = (Rule::Isolation, "a bystander was not served");
