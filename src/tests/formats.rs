@@ -1,9 +1,9 @@
 //! Stores written by earlier builds open whole. `tests/formats/record.py` wrote the archives and describes their contents.
 //!
 //! The clock must be set to the time of the recording, so the embedded and Redis brokers run in this process. The cases that start
-//! the program are in `tests/integration/formats.rs`.
+//! the program are in `tests/integration/brokers/formats.rs`.
 
-#[path = "../../tests/integration/formats/store.rs"]
+#[path = "../../tests/integration/brokers/formats/store.rs"]
 mod store;
 
 use std::{path::Path, process::Command, sync::Arc};
@@ -378,7 +378,7 @@ async fn changes_in_a_redis_dump_can_be_undone() {
     }
 }
 
-/// A step of `record_fixture` in `tests/integration/backup/sample.rs`. Makes dead letters that nobody forwards, and extends every
+/// A step of `record_fixture` in `tests/integration/recovery/backup/sample.rs`. Makes dead letters that nobody forwards, and extends every
 /// retention period by a century.
 #[tokio::test]
 #[ignore = "changes the data directory in FREEZE_DIRECTORY"]

@@ -1,4 +1,7 @@
-"""What docs/operating/git.md promises of a directory from `landline init`, without a cluster. tests/deploy/kubernetes has the rest."""
+"""What docs/operating/git.md promises of a directory from `landline init`, without a cluster.
+
+tests/deploy/kubernetes has the rest.
+"""
 
 import base64
 import json

@@ -1,4 +1,7 @@
-"""The files that the production guide creates. tests/deploy/kubernetes installs them, and tests/docs/manual runs those for a host."""
+"""The files that the production guide creates.
+
+tests/deploy/kubernetes installs them, and tests/docs/manual runs those for a host.
+"""
 
 import json
 import os

@@ -1,7 +1,15 @@
 //! `landline topics`, `subscriptions` and `snapshots`, and the flags and settings of everyday commands.
 
+mod apply;
+mod bench;
 mod browsers;
+pub mod emulator;
 mod gcloud;
+mod init;
+mod inspect;
+mod preloading;
+mod startup;
+mod startup_settings;
 
 use std::{
     fs,

@@ -2,6 +2,7 @@
 
 mod audit;
 mod contents;
+mod hostile_clients;
 mod identity;
 mod leftovers;
 mod migration;
@@ -18,6 +19,7 @@ mod secrets;
 mod sign_on;
 mod site;
 mod teams;
+mod tls;
 mod undo;
 mod variables;
 
@@ -43,7 +45,7 @@ use crate::{
         wait::{SOON, eventually, within},
     },
     for_one_backend,
-    replaced_streams::{assert_full, one_job},
+    streams::replaced_streams::{assert_full, one_job},
 };
 
 for_one_backend!(

@@ -1,4 +1,4 @@
-//! The engine's parts, from the bottom up. Each uses only those before it, which `tests/integration/layers.rs` checks.
+//! The engine's parts, from the bottom up. Each uses only those before it, which `tests/integration/repository/layers.rs` checks.
 
 mod held;
 

@@ -15,7 +15,7 @@ use super::{
     retries::Retries,
     stragglers::Stragglers,
 };
-use crate::aging::{set_clock, with_clock};
+use crate::delivery::clock::{set_clock, with_clock};
 use crate::fixture::{
     Api, Transport, eventually,
     node::{Node, NodeSpec},

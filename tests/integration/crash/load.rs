@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::audit::Audit;
+use crate::brokers::redis_placement::spread;
 use crate::fixture::{
     Api, Received,
     api::{acknowledge, modify, publish_request, pull},
@@ -22,7 +23,6 @@ use crate::fixture::{
     message::Build,
     stream,
 };
-use crate::placement::spread;
 
 /// Clients wait this long after an error before they try again.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -21,9 +21,9 @@ use super::{
     load::pull_some,
     rule::{Breach, Rule, assert_none},
 };
-use crate::placement::spread;
+use crate::brokers::redis_placement::spread;
 use crate::{
-    deduplication::{deduplicating, keyed},
+    delivery::deduplication::{deduplicating, keyed},
     fixture::{
         Api, Received,
         api::{acknowledge, publish_request},

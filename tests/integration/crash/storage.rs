@@ -6,7 +6,7 @@ use super::{
     installation::store::Store,
     rule::{Breach, Rule},
 };
-use crate::{fixture::redis::Redis, redis_repair::run};
+use crate::{fixture::redis::Redis, recovery::redis_repair::run};
 
 /// A finding is final. Only a check that cannot finish is repeated, because a Cluster may still be recovering.
 pub async fn check(store: &Store, recovery: Duration) -> Option<Breach> {

@@ -8,8 +8,8 @@ use super::{
     audit::Audit,
     load::{Load, SUBSCRIPTIONS, Target},
 };
-use crate::controls::{PAUSED, label, set_labels};
-use crate::deduplication::deduplicating;
+use crate::delivery::controls::{PAUSED, label, set_labels};
+use crate::delivery::deduplication::deduplicating;
 use crate::fixture::{
     Api, Received, Transport, eventually, message,
     message::{Build, texts},
@@ -18,8 +18,8 @@ use crate::fixture::{
     postgres::Postgres,
     redis::{Redis, RedisCluster},
 };
-use crate::redis_repair::assert_output;
-use crate::replaced_streams::{assert_full, read, worker};
+use crate::recovery::redis_repair::assert_output;
+use crate::streams::replaced_streams::{assert_full, read, worker};
 
 /// Removing an unused library takes up to three minutes.
 const DEADLINE: Duration = Duration::from_secs(240);

@@ -16,7 +16,7 @@ use super::Security;
 use crate::{
     fixture::{Backend, Fixture, rest, wait::SOON, within},
     for_one_backend,
-    moving::harness::{Process, landline, transform},
+    migration::harness::{Process, landline, transform},
 };
 
 for_one_backend!(

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use super::site::Site;
 use crate::{
     fixture::{Backend, eventually, wait::SOON},
-    for_every_backend, for_one_backend, manual,
+    for_every_backend, for_one_backend,
+    repository::manual,
 };
 
 for_every_backend!(every_grant_is_listed_with_its_source);

@@ -21,7 +21,7 @@ fn assert_hidden(arguments: &[&str], expected: &str) {
 
 #[test]
 fn no_file_setting_prints_a_secret() {
-    for key in crate::manual::file_settings().iter().map(String::as_str).chain(["MISSPELLED_FILE"]) {
+    for key in crate::repository::manual::file_settings().iter().map(String::as_str).chain(["MISSPELLED_FILE"]) {
         for contents in CONTENTS {
             assert_hidden(&["check-config", "--set", &format!("{key}={contents}")], key);
         }

@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{
     fixture::{Backend, certificates::Authority, eventually, ports, wait::SOON, within},
-    for_every_backend, for_one_backend, manual,
+    for_every_backend, for_one_backend,
+    repository::manual,
 };
 
 for_every_backend!(a_team_sees_nothing_of_another_project, a_redrive_needs_publish_on_each_destination);

@@ -30,7 +30,10 @@ fn run_many(seeds: Range<u64>, crashes: u64, trace: bool) -> Counts {
     let mut total = Counts::from([("crashes", 0)]);
     for seed in seeds {
         let Ok((counts, _)) = std::panic::catch_unwind(|| run(seed, None, trace)) else {
-            panic!("seed {seed} failed after {} crashes; replay it with `tests/support/steps/simulate --seed {seed}`", total["crashes"]);
+            panic!(
+                "seed {seed} failed after {} crashes; replay it with `tests/support/steps/simulate --seed {seed}`",
+                total["crashes"]
+            );
         };
         counts.into_iter().chain([("seeds", 1)]).for_each(|(name, count)| *total.entry(name).or_default() += count);
         if total["crashes"] >= crashes {

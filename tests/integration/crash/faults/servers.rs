@@ -21,7 +21,7 @@ use crate::{
         run::Run,
         workload::catalog::until_done,
     },
-    deduplication::{deduplicating, keyed},
+    delivery::deduplication::{deduplicating, keyed},
     fixture::{
         api::{channel, publish_request, pull, unary},
         message,

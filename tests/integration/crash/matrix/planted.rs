@@ -19,7 +19,7 @@ use crate::{
         rule::{Breach, Rule},
         workload::{Lane, endpoint::Behavior, worker},
     },
-    deduplication::keyed,
+    delivery::deduplication::keyed,
     fixture::{eventually, mask, timestamp},
 };
 

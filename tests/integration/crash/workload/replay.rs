@@ -13,7 +13,7 @@ use landline::api::proto::pubsub::{
 use tonic::Code;
 
 use super::script::Script;
-use crate::{fixture::Api, placement::spread};
+use crate::{brokers::redis_placement::spread, fixture::Api};
 
 const BACKLOG: usize = 3;
 
