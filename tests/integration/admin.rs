@@ -26,8 +26,12 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Runs each test on the embedded broker, and on two nodes of each other broker.
 macro_rules! for_each_broker {
-    ($($name:ident),+ $(,)?) => {
-        crate::tests_on! { [embedded Embedded, two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes] $($name)+ }
+    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
+        crate::tests_on! {
+            $(#$attribute)*
+            [embedded Embedded, two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes]
+            $($name)+
+        }
     };
 }
 use for_each_broker;

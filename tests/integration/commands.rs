@@ -28,7 +28,10 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(messages_are_published_pulled_acked_and_replayed);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    messages_are_published_pulled_acked_and_replayed
+);
 for_one_backend!(
     flags_set_and_clear_fields,
     policies_are_read_and_changed,

@@ -65,12 +65,12 @@ pub enum Backend {
     PostgresTwoNodes,
 }
 
-/// Makes a test on each backend of each `async fn name(backend: Backend)` in the list. See [`tests_on`] for the attribute.
+/// Makes a test on each backend of each `async fn name(backend: Backend)` in the list. See [`tests_on`] for the attributes.
 #[macro_export]
 macro_rules! for_every_backend {
-    ($(#[$attribute:meta])? $($name:ident),+ $(,)?) => {
+    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
         $crate::tests_on! {
-            $(#[$attribute])?
+            $(#$attribute)*
             [embedded Embedded, redis Redis, redis_cluster RedisCluster, two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes]
             $($name)+
         }
@@ -80,9 +80,9 @@ macro_rules! for_every_backend {
 /// The same for tests that restart the server and need their messages back.
 #[macro_export]
 macro_rules! for_durable_backends {
-    ($(#[$attribute:meta])? $($name:ident),+ $(,)?) => {
+    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
         $crate::tests_on! {
-            $(#[$attribute])?
+            $(#$attribute)*
             [embedded Embedded, redis Redis, postgres Postgres]
             $($name)+
         }
@@ -92,9 +92,9 @@ macro_rules! for_durable_backends {
 /// The same for tests that don't depend on where messages are kept.
 #[macro_export]
 macro_rules! for_one_backend {
-    ($(#[$attribute:meta])? $($name:ident),+ $(,)?) => {
+    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
         $crate::tests_on! {
-            $(#[$attribute])?
+            $(#$attribute)*
             [embedded Embedded]
             $($name)+
         }
@@ -104,9 +104,9 @@ macro_rules! for_one_backend {
 /// The same for tests of several servers on one store.
 #[macro_export]
 macro_rules! for_two_nodes {
-    ($(#[$attribute:meta])? $($name:ident),+ $(,)?) => {
+    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
         $crate::tests_on! {
-            $(#[$attribute])?
+            $(#$attribute)*
             [two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes]
             $($name)+
         }
@@ -116,45 +116,73 @@ macro_rules! for_two_nodes {
 /// The same for tests that do something to Redis.
 #[macro_export]
 macro_rules! for_redis {
-    ($(#[$attribute:meta])? $($name:ident),+ $(,)?) => {
+    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
         $crate::tests_on! {
-            $(#[$attribute])?
+            $(#$attribute)*
             [redis Redis]
             $($name)+
         }
     };
 }
 
-/// Makes a test of each function on each of these backends. `cargo test` ignores those on Redis and PostgreSQL. If the functions
-/// need more than a node, begin with an attribute for their embedded tests, such as `#[ignore = "needs Redis; run tests/run"]`.
+/// Makes a test of each function on each of these backends. A list can begin with two attributes, in this order:
+///
+/// - `#[before_commit(Embedded, TwoNodes)]` names the backends on which `tests/run` runs the list. The default is all but
+///   `RedisCluster`. The names of the other tests end in `::weekly`, and `tests/run tests:remaining` runs them.
+/// - An attribute for the embedded tests, such as `#[ignore = "needs Redis; run tests/run"]` if the functions need more than a node.
+///   `cargo test` always ignores the tests on Redis and PostgreSQL.
 #[macro_export]
 macro_rules! tests_on {
-    (@module $attribute:tt $name:ident [$($label:ident $backend:ident),+]) => {
+    (@list $tier:tt #[$attribute:meta] $backends:tt $($name:ident)+) => {
+        $($crate::tests_on! { @module $tier [$attribute] $name $backends })+
+    };
+    (@list $tier:tt $backends:tt $($name:ident)+) => { $($crate::tests_on! { @module $tier [] $name $backends })+ };
+    (@module ($($before_commit:ident),*) $attribute:tt $name:ident [$($label:ident $backend:ident),+]) => {
         mod $name {
-            $($crate::tests_on! { @backend $attribute $name $label $backend })+
+            // Rejects a misspelled backend.
+            const _: &[$crate::fixture::Backend] = &[$($crate::fixture::Backend::$before_commit),*];
+
+            // A macro can compare two names only by matching one against a rule that contains the other.
+            macro_rules! in_its_tier {
+                $(($before_commit $test:tt) => { $crate::tests_on! { @before_commit $test } };)*
+                ($other:ident $test:tt) => { $crate::tests_on! { @weekly $test } };
+            }
+            $(in_its_tier! { $backend [$attribute $name $label $backend] })+
         }
     };
-    (@backend $attribute:tt $name:ident $label:ident Embedded) => {
-        $crate::tests_on! { @test $attribute $name $label Embedded }
+    (@before_commit [$attribute:tt $name:ident $label:ident $backend:ident]) => {
+        $crate::tests_on! { @backend $attribute [super::$name] $label $backend }
     };
-    (@backend $attribute:tt $name:ident $label:ident Postgres) => {
-        $crate::tests_on! { @test [ignore = "needs PostgreSQL; run tests/run"] $name $label Postgres }
+    (@weekly [$attribute:tt $name:ident $label:ident $backend:ident]) => {
+        mod $label {
+            $crate::tests_on! { @backend $attribute [super::super::$name] weekly $backend }
+        }
     };
-    (@backend $attribute:tt $name:ident $label:ident PostgresTwoNodes) => {
-        $crate::tests_on! { @test [ignore = "needs PostgreSQL; run tests/run"] $name $label PostgresTwoNodes }
+    (@backend $attribute:tt $function:tt $label:ident Embedded) => {
+        $crate::tests_on! { @test $attribute $function $label Embedded }
     };
-    (@backend $attribute:tt $name:ident $label:ident $backend:ident) => {
-        $crate::tests_on! { @test [ignore = "needs Redis; run tests/run"] $name $label $backend }
+    (@backend $attribute:tt $function:tt $label:ident Postgres) => {
+        $crate::tests_on! { @test [ignore = "needs PostgreSQL; run tests/run"] $function $label Postgres }
     };
-    (@test [$($attribute:meta)?] $name:ident $label:ident $backend:ident) => {
+    (@backend $attribute:tt $function:tt $label:ident PostgresTwoNodes) => {
+        $crate::tests_on! { @test [ignore = "needs PostgreSQL; run tests/run"] $function $label PostgresTwoNodes }
+    };
+    (@backend $attribute:tt $function:tt $label:ident $backend:ident) => {
+        $crate::tests_on! { @test [ignore = "needs Redis; run tests/run"] $function $label $backend }
+    };
+    (@test [$($attribute:meta)?] [$function:path] $label:ident $backend:ident) => {
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         $(#[$attribute])?
         async fn $label() {
-            super::$name($crate::fixture::Backend::$backend).await;
+            $function($crate::fixture::Backend::$backend).await;
         }
     };
-    (#[$attribute:meta] $backends:tt $($name:ident)+) => { $($crate::tests_on! { @module [$attribute] $name $backends })+ };
-    ($backends:tt $($name:ident)+) => { $($crate::tests_on! { @module [] $name $backends })+ };
+    (#[before_commit $tier:tt] $($list:tt)+) => { $crate::tests_on! { @list $tier $($list)+ } };
+    ($(#[$attribute:meta])? [$($backends:tt)+] $($name:ident)+) => {
+        $crate::tests_on! {
+            @list (Embedded, Redis, TwoNodes, Sentinel, Postgres, PostgresTwoNodes) $(#[$attribute])? [$($backends)+] $($name)+
+        }
+    };
 }
 
 /// One or two servers on a fresh store. Everything ends with it.

@@ -53,7 +53,10 @@ use crate::{
     migration::mirror::{Mirror, drained},
 };
 
-for_one_backend!(a_project_moves_without_a_stop);
+for_one_backend!(
+    #[before_commit()]
+    a_project_moves_without_a_stop
+);
 
 /// Ordering keys, each with a publisher that waits for each confirmation.
 const KEYS: usize = 8;

@@ -26,6 +26,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     looking_at_messages_leases_nothing,
     pages_of_messages_show_each_one_once,
     a_message_says_where_it_stands,
@@ -33,8 +34,14 @@ for_every_backend!(
     a_dead_letter_without_a_way_back_stays,
     forms_change_what_they_say,
 );
-for_durable_backends!(a_redrive_that_is_killed_loses_nothing);
-for_two_nodes!(a_console_goes_on_when_another_node_is_gone);
+for_durable_backends!(
+    #[before_commit(Embedded)]
+    a_redrive_that_is_killed_loses_nothing
+);
+for_two_nodes!(
+    #[before_commit()]
+    a_console_goes_on_when_another_node_is_gone
+);
 for_one_backend!(
     the_page_shows_what_there_is,
     identical_findings_do_not_displace_others,
@@ -46,8 +53,11 @@ for_one_backend!(
     wrong_passwords_make_the_address_wait,
     another_password_ends_the_sessions,
     nothing_in_a_message_becomes_markup,
-    ten_thousand_subscriptions_stay_usable,
     changes_are_noted_in_the_log,
+);
+for_one_backend!(
+    #[before_commit()]
+    ten_thousand_subscriptions_stay_usable
 );
 
 /// Between requests that wait for the next sample.

@@ -13,10 +13,11 @@ use crate::{
 };
 
 for_each_broker!(
+    #[before_commit(Embedded)]
     scheduled_messages_are_no_backlog,
     a_pause_or_a_limit_is_named_as_the_cause,
     a_purge_of_a_paused_subscription_removes_no_dead_letter,
-    a_deleted_dead_letter_topic_blocks_no_seek
+    a_deleted_dead_letter_topic_blocks_no_seek,
 );
 crate::for_one_backend!(the_cli_and_the_console_pause_and_resume, a_purge_says_how_many_scheduled_messages_it_removes);
 

@@ -13,7 +13,11 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_new_combination_is_rejected_from_either_side, an_existing_combination_is_reported_and_can_be_kept);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_new_combination_is_rejected_from_either_side,
+    an_existing_combination_is_reported_and_can_be_kept,
+);
 for_one_backend!(the_console_rejects_it, apply_rejects_it_before_any_change);
 
 const CODE: &str = "function redact(message) { return { data: 'redacted' } }";

@@ -16,14 +16,18 @@ use crate::{
 };
 
 for_each_broker!(
+    #[before_commit(Embedded)]
     delivery_failures_are_diagnosed,
     consumer_problems_are_diagnosed,
     unread_messages_are_shown,
     settings_are_diagnosed,
     the_source_of_dead_letters_is_flagged_and_their_holder_offers_a_redrive,
-    all_subscriptions_are_checked_at_once
+    all_subscriptions_are_checked_at_once,
 );
-for_two_nodes!(a_node_that_does_not_reply_is_reported_and_rejoins);
+for_two_nodes!(
+    #[before_commit()]
+    a_node_that_does_not_reply_is_reported_and_rejoins
+);
 for_one_backend!(a_denied_push_endpoint_is_diagnosed, contents_need_the_password, advice_fits_the_installation);
 for_one_backend!(
     #[ignore = "needs libfaketime; run tests/run"]

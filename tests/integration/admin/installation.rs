@@ -10,14 +10,22 @@ use crate::{
 };
 
 for_two_nodes!(
+    #[before_commit()]
     a_full_broker_is_named_by_every_node,
     a_broker_that_is_down_is_named,
     a_read_only_broker_is_named,
     missing_replicas_are_named,
-    a_frozen_node_is_named
+    a_frozen_node_is_named,
 );
-for_each_broker!(a_file_that_fails_to_reload_on_one_node_is_reported_until_it_is_valid);
-tests_on! { [redis Redis] a_file_that_is_read_on_demand_is_reported_too }
+for_each_broker!(
+    #[before_commit(Embedded)]
+    a_file_that_fails_to_reload_on_one_node_is_reported_until_it_is_valid
+);
+tests_on! {
+    #[before_commit()]
+    [redis Redis]
+    a_file_that_is_read_on_demand_is_reported_too
+}
 for_one_backend!(
     an_expired_certificate_is_named,
     an_incomplete_topic_is_named_without_a_subscription,

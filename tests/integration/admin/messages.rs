@@ -12,9 +12,10 @@ use crate::{
 };
 
 for_each_broker!(
+    #[before_commit(Embedded)]
     tail_shows_messages_that_are_acknowledged_immediately,
     peek_searches_the_backlog_and_consumes_nothing,
-    peek_shows_which_messages_wait_for_their_ordering_key
+    peek_shows_which_messages_wait_for_their_ordering_key,
 );
 for_one_backend!(
     tail_counts_the_messages_that_it_skips,

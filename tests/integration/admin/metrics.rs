@@ -16,13 +16,18 @@ use crate::{
 };
 
 // One node each: the address is one.
-tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
+tests_on! {
+    #[before_commit(Embedded)]
+    [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     a_backlog_is_told_as_it_is
     what_happens_to_messages_is_counted
     pushes_are_counted_by_their_answer
     every_metric_is_in_the_table
 }
-for_redis!(every_sample_has_the_labels_of_the_table);
+for_redis!(
+    #[before_commit()]
+    every_sample_has_the_labels_of_the_table
+);
 for_one_backend!(
     calls_are_counted_by_their_answer,
     probes_are_answered,

@@ -11,6 +11,7 @@ use crate::{
 };
 
 for_each_broker!(
+    #[before_commit(Embedded)]
     only_the_source_subscription_receives_dead_letters,
     a_seek_adds_no_message_that_was_redriven_to_another_subscription,
     a_redriven_message_moves_through_a_snapshot,
@@ -18,7 +19,7 @@ for_each_broker!(
     a_redrive_moves_what_the_same_search_shows,
     messages_that_their_topic_would_discard_stay,
     selected_messages_that_are_not_available_are_reported,
-    messages_that_arrive_during_a_redrive_are_not_failures
+    messages_that_arrive_during_a_redrive_are_not_failures,
 );
 for_one_backend!(messages_that_cannot_be_moved_stay);
 

@@ -28,7 +28,9 @@ use crate::{
 };
 
 // One node each: what a node delivered is known to itself only.
-tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
+tests_on! {
+    #[before_commit(Embedded)]
+    [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     a_message_is_followed_in_its_creator_s_trace_from_publish_to_ack
     a_stream_s_messages_are_followed_as_well
     metrics_are_those_of_the_metrics_page

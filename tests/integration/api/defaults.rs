@@ -13,9 +13,10 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     a_subscription_that_never_expires_stays_so,
     a_new_subscription_shows_its_defaults,
-    durations_keep_their_nanoseconds
+    durations_keep_their_nanoseconds,
 );
 for_one_backend!(
     a_partial_retry_policy_is_filled_up,

@@ -13,6 +13,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes)]
     subscriptions_outlive_their_topic,
     a_deleted_subscription_is_gone_for_good,
     a_detached_subscription_keeps_only_its_settings,

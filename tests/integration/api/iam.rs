@@ -11,7 +11,11 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_policy_is_kept_as_set, a_stale_etag_is_refused);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_policy_is_kept_as_set,
+    a_stale_etag_is_refused,
+);
 for_one_backend!(what_would_not_be_acted_on_is_refused);
 
 fn get(resource: &str) -> GetIamPolicyRequest {

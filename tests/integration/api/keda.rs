@@ -14,9 +14,19 @@ use crate::{
     for_every_backend, for_one_backend, for_two_nodes,
 };
 
-for_every_backend!(every_node_tells_the_backlog_of_the_whole_broker, a_stream_tells_when_there_is_work_and_when_there_is_none,);
-for_every_backend!(scheduled_messages_and_a_pause_start_no_consumers);
-for_two_nodes!(a_node_that_drains_ends_its_streams_so_that_keda_asks_another);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    every_node_tells_the_backlog_of_the_whole_broker,
+    a_stream_tells_when_there_is_work_and_when_there_is_none,
+);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    scheduled_messages_and_a_pause_start_no_consumers
+);
+for_two_nodes!(
+    #[before_commit()]
+    a_node_that_drains_ends_its_streams_so_that_keda_asks_another
+);
 for_one_backend!(
     a_trigger_that_can_t_be_followed_is_refused_by_its_key,
     a_client_certificate_is_all_that_keda_needs_where_callers_must_say_who_they_are,

@@ -19,6 +19,7 @@ use crate::{
 
 for_one_backend!(illegal_topic_ids_are_refused, a_name_in_path_and_body_names_one_resource, a_server_names_what_has_no_name);
 for_every_backend!(
+    #[before_commit(Embedded)]
     awkward_characters_mean_the_same_over_both_transports,
     a_subscription_needs_a_topic_that_exists,
     topic_and_subscription_may_be_in_different_projects,

@@ -14,7 +14,11 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_walk_over_pages_shows_each_item_once, a_topic_lists_attached_subscriptions_only);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_walk_over_pages_shows_each_item_once,
+    a_topic_lists_attached_subscriptions_only,
+);
 for_one_backend!(bad_page_sizes_and_tokens_are_refused, lists_of_an_unknown_project_are_empty);
 
 async fn page(api: &Api, page_size: i32, page_token: &str) -> (Vec<String>, String) {

@@ -29,6 +29,7 @@ for_one_backend!(
     strings_must_be_utf8,
 );
 for_every_backend!(
+    #[before_commit(Embedded, RedisCluster, TwoNodes)]
     a_ten_megabyte_request_arrives_whole,
     one_bad_message_fails_the_batch,
     the_server_assigns_ids_and_times,

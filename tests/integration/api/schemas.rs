@@ -21,6 +21,7 @@ for_one_backend!(
     a_schema_of_the_same_name_is_followed_only_once_it_is_named,
 );
 for_every_backend!(
+    #[before_commit(Embedded)]
     revisions_come_go_and_bound_a_topic,
     a_commit_is_checked_against_every_revision,
     a_deleted_schema_stops_its_topics,

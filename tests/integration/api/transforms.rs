@@ -16,6 +16,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     a_topic_transforms_what_it_stores,
     a_subscription_transforms_what_it_delivers,
     failing_transforms_lead_to_dead_letters_that_say_why,

@@ -23,6 +23,7 @@ for_one_backend!(
     immutable_and_unknown_paths_are_refused,
 );
 for_every_backend!(
+    #[before_commit(Embedded)]
     parts_of_a_dead_letter_policy_change_alone,
     the_backlog_survives_a_switch_between_push_and_pull,
     updates_at_the_same_time_all_succeed,

@@ -17,11 +17,15 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     an_invalid_file_changes_nothing_and_a_dry_run_reports_the_same_error,
     a_file_is_applied_once_and_changes_are_shown_field_by_field,
     a_new_topic_accepts_no_message_until_its_subscriptions_exist,
 );
-for_durable_backends!(a_start_does_not_replace_a_deleted_topic_with_subscriptions);
+for_durable_backends!(
+    #[before_commit(Embedded)]
+    a_start_does_not_replace_a_deleted_topic_with_subscriptions
+);
 for_one_backend!(
     prune_rejects_a_file_without_resources_of_the_project,
     an_empty_file_gets_a_warning,

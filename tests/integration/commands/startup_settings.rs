@@ -17,8 +17,14 @@ use crate::{
     for_durable_backends, for_every_backend,
 };
 
-for_durable_backends!(preloaded_resources_are_there_at_once_and_after_a_restart);
-for_every_backend!(a_client_with_a_wrong_clock_is_served);
+for_durable_backends!(
+    #[before_commit(Embedded)]
+    preloaded_resources_are_there_at_once_and_after_a_restart
+);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_client_with_a_wrong_clock_is_served
+);
 
 /// The topics and subscriptions in `CONNECTORS_GCP_PRELOAD` exist once the node is ready, and a restart keeps their
 /// backlog.

@@ -40,24 +40,28 @@ async fn sentinel() {
     audit_failovers(&store.url(), &mut store, &[Failover::Frozen, Failover::Returned, Failover::Twice], directory.path()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Redis and libfaketime; run tests/run"]
-async fn redis_cluster() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = RedisCluster::with_replicas(directory.path());
-    audit_failovers(&store.url(), &mut store, &[Failover::Returned, Failover::Twice], directory.path()).await;
-}
+mod weekly {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs PostgreSQL and libfaketime; run tests/run"]
-async fn postgresql() {
-    audit_postgresql(false).await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs Redis and libfaketime; run tests/run"]
+    async fn redis_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = RedisCluster::with_replicas(directory.path());
+        audit_failovers(&store.url(), &mut store, &[Failover::Returned, Failover::Twice], directory.path()).await;
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs PostgreSQL, PgBouncer and libfaketime; run tests/run"]
-async fn pgbouncer() {
-    audit_postgresql(true).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs PostgreSQL and libfaketime; run tests/run"]
+    async fn postgresql() {
+        audit_postgresql(false).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs PostgreSQL, PgBouncer and libfaketime; run tests/run"]
+    async fn pgbouncer() {
+        audit_postgresql(true).await;
+    }
 }
 
 async fn audit_postgresql(pooled: bool) {

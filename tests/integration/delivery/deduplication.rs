@@ -19,7 +19,10 @@ use crate::{
     for_every_backend, for_one_backend, tests_on,
 };
 
-for_every_backend!(a_key_is_published_once);
+for_every_backend!(
+    #[before_commit(Embedded, Redis, RedisCluster, TwoNodes, PostgresTwoNodes)]
+    a_key_is_published_once
+);
 for_one_backend!(invalid_labels_are_rejected, keys_are_read_before_transforms, dead_letters_are_exempt);
 tests_on! { [two_nodes TwoNodes] entries_of_a_redis_stream_are_checked }
 tests_on! { [postgres_two_nodes PostgresTwoNodes] sql_publishes_are_checked }

@@ -22,6 +22,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
     a_failed_ack_names_its_ids,
     the_good_ids_of_a_mixed_request_are_processed,
     every_delivery_has_its_own_ack_id,
@@ -36,7 +37,10 @@ for_one_backend!(
     a_failure_of_many_ids_fits_the_trailers,
     switching_exactly_once_changes_what_an_old_id_does
 );
-for_durable_backends!(a_confirmed_ack_is_final_across_a_crash);
+for_durable_backends!(
+    #[before_commit(Embedded, Postgres)]
+    a_confirmed_ack_is_final_across_a_crash
+);
 for_two_nodes!(the_node_scope_refuses_ids_of_other_nodes);
 
 const PERMANENT: &str = "PERMANENT_FAILURE_INVALID_ACK_ID";

@@ -30,7 +30,10 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_subscription_switches_between_delivery_types);
+for_every_backend!(
+    #[before_commit(Embedded, TwoNodes)]
+    a_subscription_switches_between_delivery_types
+);
 for_one_backend!(
     invalid_exports_are_rejected,
     an_update_raises_the_ack_deadline_unless_it_sets_one,

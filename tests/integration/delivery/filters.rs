@@ -11,6 +11,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     a_filter_keeps_messages_out_for_good,
     filtered_messages_do_not_disturb_the_order_of_the_others,
     filtered_messages_stay_out_after_a_seek_and_of_the_dead_letter_topic,

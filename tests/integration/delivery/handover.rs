@@ -14,11 +14,16 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes)]
     a_purge_spares_later_messages,
     a_nacked_message_returns_to_its_stream_after_a_grace_period_and_loses_no_attempt,
 );
 
-tests_on! { [postgres_two_nodes PostgresTwoNodes] a_nack_on_a_stream_costs_two_journal_commits }
+tests_on! {
+    #[before_commit()]
+    [postgres_two_nodes PostgresTwoNodes]
+    a_nack_on_a_stream_costs_two_journal_commits
+}
 
 async fn a_nack_on_a_stream_costs_two_journal_commits(backend: Backend) {
     let server = Fixture::start(backend).await;

@@ -9,7 +9,11 @@ use crate::{
     for_every_backend,
 };
 
-for_every_backend!(acked_and_unwanted_messages_leave_nothing_behind, many_subscriptions_with_streams_are_served);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    acked_and_unwanted_messages_leave_nothing_behind,
+    many_subscriptions_with_streams_are_served,
+);
 
 /// What the messages occupy: the server's memory, or Redis's.
 fn occupied(fixture: &Fixture) -> u64 {

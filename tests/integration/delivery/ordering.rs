@@ -19,6 +19,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
     later_messages_wait_while_an_earlier_one_is_out,
     a_nacked_message_comes_before_its_successors,
     an_expired_message_comes_before_its_successors,
@@ -36,7 +37,11 @@ for_every_backend!(
     a_failing_message_takes_its_key_with_it_and_is_counted_alone,
     each_key_arrives_in_order_under_load,
 );
-for_durable_backends!(order_survives_a_crash, a_key_waits_for_what_a_dead_session_holds);
+for_durable_backends!(
+    #[before_commit(Embedded, Postgres)]
+    order_survives_a_crash,
+    a_key_waits_for_what_a_dead_session_holds,
+);
 
 fn ordered(s: &mut Subscription) {
     s.enable_message_ordering = true;

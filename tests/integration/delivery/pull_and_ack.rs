@@ -27,6 +27,7 @@ for_one_backend!(
     pull_on_a_missing_subscription_answers_at_once,
 );
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes)]
     a_modified_deadline_counts_from_its_receipt,
     an_immediate_pull_of_nothing_answers_nothing,
     one_pull_answers_as_many_as_there_are,

@@ -31,6 +31,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
     a_wrapped_push_has_the_documented_body,
     an_eventarc_endpoint_receives_cloud_events,
     the_answer_decides_whether_a_push_is_an_ack,
@@ -42,6 +43,7 @@ for_every_backend!(
 );
 // Each server pauses for itself, and another may try meanwhile.
 tests_on! {
+    #[before_commit(Embedded, Postgres)]
     [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     a_failed_push_is_repeated_after_a_pause_that_grows
 }

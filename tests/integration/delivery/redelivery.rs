@@ -16,6 +16,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
     a_backoff_grows_and_does_not_jam_others,
     attempts_are_counted_only_with_a_policy,
     the_last_attempt_is_followed_by_the_dead_letter_topic,
@@ -25,7 +26,10 @@ for_every_backend!(
     a_message_at_the_attribute_limit_is_forwarded,
 );
 for_one_backend!(bad_dead_letter_policies_are_refused, a_nack_loop_does_not_spin_the_server, a_nack_can_bypass_the_backoff);
-for_durable_backends!(a_dead_letter_is_forwarded_across_a_crash);
+for_durable_backends!(
+    #[before_commit(Embedded, Postgres)]
+    a_dead_letter_is_forwarded_across_a_crash
+);
 
 /// Longest time for which the connector holds a dead letter that it forwards, and a moment.
 const HOLD: Duration = Duration::from_secs(25);

@@ -21,6 +21,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes)]
     a_seek_to_the_past_replays_what_is_retained,
     a_seek_to_now_purges_what_came_before,
     a_seek_to_a_publish_time_includes_that_message,

@@ -18,7 +18,11 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_backlog_reaches_one_subscription_even_after_seeks, a_late_copy_does_not_overtake_an_ordered_backlog);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_backlog_reaches_one_subscription_even_after_seeks,
+    a_late_copy_does_not_overtake_an_ordered_backlog,
+);
 for_one_backend!(
     future_publish_times_stop_the_cutover_but_not_the_mirror,
     push_moves_there_and_back_without_duplicates,

@@ -21,7 +21,10 @@ use crate::{
     for_durable_backends, for_one_backend, tests_on,
 };
 
-for_durable_backends!(copies_are_duplicates_only_of_the_same_original);
+for_durable_backends!(
+    #[before_commit(Embedded)]
+    copies_are_duplicates_only_of_the_same_original
+);
 for_one_backend!(
     a_copy_keeps_the_definition_of_its_revision,
     a_revision_without_a_match_stops_the_copy,
@@ -33,7 +36,11 @@ for_one_backend!(
     a_dry_run_fails_for_the_same_reasons_as_a_cutover,
     a_repeated_import_keeps_the_labels_of_the_destination,
 );
-tests_on! { [postgres Postgres] a_table_that_does_not_fit_stops_a_cutover_before_it_starts }
+tests_on! {
+    #[before_commit()]
+    [postgres Postgres]
+    a_table_that_does_not_fit_stops_a_cutover_before_it_starts
+}
 
 const SCHEMA: &str = "projects/shop/schemas/order";
 /// The record `{id: 1, FIELD: "hello"}`, whatever FIELD is called.

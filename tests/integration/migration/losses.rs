@@ -13,7 +13,10 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_cutover_keeps_what_only_the_destination_has);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_cutover_keeps_what_only_the_destination_has
+);
 for_one_backend!(
     republished_messages_are_mirrored_and_copies_are_not,
     an_explicit_route_from_another_service_mirrors_a_republished_message,

@@ -23,6 +23,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     messages_are_copied_whole_and_in_order_and_a_stop_leaves_nothing_behind,
     a_subscription_is_drained_when_nothing_waits_or_is_leased,
 );

@@ -32,8 +32,15 @@ use crate::{
 };
 
 // With PostgreSQL as the broker, there is also a server for row exports.
-tests_on! { [embedded Embedded, postgres Postgres] no_message_is_lost_between_two_deployments }
-for_one_backend!(no_message_is_lost_from_another_service);
+tests_on! {
+    #[before_commit(Embedded)]
+    [embedded Embedded, postgres Postgres]
+    no_message_is_lost_between_two_deployments
+}
+for_one_backend!(
+    #[before_commit()]
+    no_message_is_lost_from_another_service
+);
 
 /// Events in the default run, and in each run of chosen seeds.
 const EVENTS: [usize; 2] = [20, 40];

@@ -28,7 +28,10 @@ use crate::{
     for_durable_backends,
 };
 
-for_durable_backends!(a_project_moves_under_load_and_kills);
+for_durable_backends!(
+    #[before_commit()]
+    a_project_moves_under_load_and_kills
+);
 
 async fn client(like: &Api) -> Api {
     Api::connect(&[like.address()], like.project.clone(), Transport::Grpc).await

@@ -14,7 +14,10 @@ use crate::{
 };
 
 for_one_backend!(
-    many_routes_copy_at_100_streams_per_connection,
+    #[before_commit()]
+    many_routes_copy_at_100_streams_per_connection
+);
+for_one_backend!(
     a_route_without_a_stream_is_an_error,
     a_rejected_message_stalls_its_route_until_it_is_parked,
     transforms_at_another_service_must_be_guarded,

@@ -13,7 +13,11 @@ use crate::{
     for_one_backend, tests_on,
 };
 
-tests_on! { [embedded Embedded, redis Redis, postgres Postgres] scheduled_messages_move_there_and_back }
+tests_on! {
+    #[before_commit(Embedded)]
+    [embedded Embedded, redis Redis, postgres Postgres]
+    scheduled_messages_move_there_and_back
+}
 for_one_backend!(
     an_ordered_or_paused_backlog_moves_with_the_backlog_option,
     a_scheduled_message_can_be_too_old_for_a_snapshot,

@@ -35,23 +35,33 @@ use crate::{
 };
 
 tests_on! {
+    #[before_commit(Embedded)]
     #[ignore = "needs Redis and PostgreSQL; run tests/run"]
     [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     a_backup_restores_into_every_broker
 }
 tests_on! {
+    #[before_commit(Embedded)]
     [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     format_1_survives_a_restore_and_another_backup
 }
 for_durable_backends!(
+    #[before_commit(Embedded)]
     an_online_backup_under_load_has_every_unacknowledged_message,
     a_killed_restore_is_not_served_and_can_be_run_again,
     a_broker_with_resources_is_rejected_and_unchanged,
     a_broker_with_only_the_audit_topic_counts_as_empty,
 );
-tests_on! { [redis Redis] a_node_does_not_report_a_finished_restore_as_a_stopped_node }
+tests_on! {
+    #[before_commit()]
+    [redis Redis]
+    a_node_does_not_report_a_finished_restore_as_a_stopped_node
+}
 tests_on! { [embedded Embedded] a_backup_whose_client_disconnects_is_logged }
-for_two_nodes!(a_broker_with_running_nodes_is_rejected);
+for_two_nodes!(
+    #[before_commit()]
+    a_broker_with_running_nodes_is_rejected
+);
 
 const PASSWORD: &str = "correct horse battery";
 

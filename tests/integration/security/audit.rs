@@ -15,10 +15,11 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     a_purge_is_recorded_with_its_caller_and_backlog,
     a_team_lists_only_its_own_activity,
     a_deleted_topic_is_replaced_and_its_records_are_kept,
-    activity_is_paged_from_the_newest_record
+    activity_is_paged_from_the_newest_record,
 );
 for_one_backend!(
     every_changing_rpc_has_one_record,

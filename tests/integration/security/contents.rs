@@ -22,7 +22,9 @@ use crate::{
     tests_on,
 };
 
-tests_on! { [embedded Embedded, two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes]
+tests_on! {
+    #[before_commit(Embedded)]
+    [embedded Embedded, two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes]
     a_marker_reaches_only_those_who_may_read_its_message
 }
 

@@ -13,8 +13,14 @@ use hyper_util::rt::TokioIo;
 use super::*;
 use crate::{fixture::keys, for_every_backend, for_two_nodes};
 
-for_every_backend!(a_push_identity_requires_act_as);
-for_two_nodes!(an_exchanged_token_works_on_every_node);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_push_identity_requires_act_as
+);
+for_two_nodes!(
+    #[before_commit()]
+    an_exchanged_token_works_on_every_node
+);
 for_one_backend!(
     a_provider_outage_is_retryable_on_every_request,
     a_discovery_token_is_reloaded_and_sent_only_to_its_issuer,

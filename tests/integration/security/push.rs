@@ -12,7 +12,10 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_push_to_loopback_is_denied_and_uses_no_delivery_attempt);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_push_to_loopback_is_denied_and_uses_no_delivery_attempt
+);
 for_one_backend!(a_push_to_loopback_can_be_allowed);
 
 const MAX_ATTEMPTS: u32 = 5;

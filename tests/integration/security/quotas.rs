@@ -9,9 +9,10 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     a_reloaded_backlog_quota_applies_to_one_project_and_is_reported,
     a_topic_owner_is_warned_of_a_full_subscriber_and_can_detach_it,
-    a_subscriber_stops_no_topic_by_a_replay_or_a_new_subscription
+    a_subscriber_stops_no_topic_by_a_replay_or_a_new_subscription,
 );
 for_one_backend!(
     the_settings_are_the_defaults,

@@ -12,7 +12,10 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_change_has_the_same_result_through_every_interface);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_change_has_the_same_result_through_every_interface
+);
 for_one_backend!(a_topic_returns_without_the_subscription_that_would_block_it);
 
 #[derive(Debug, Clone, Copy, PartialEq)]

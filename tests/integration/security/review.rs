@@ -11,7 +11,10 @@ use crate::{
     repository::manual,
 };
 
-for_every_backend!(every_grant_is_listed_with_its_source);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    every_grant_is_listed_with_its_source
+);
 for_one_backend!(a_key_can_expire, a_kms_key_is_shown_as_unused);
 
 async fn a_key_can_expire(backend: Backend) {

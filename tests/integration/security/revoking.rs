@@ -12,7 +12,10 @@ use crate::{
     for_durable_backends,
 };
 
-for_durable_backends!(revoked_access_stays_revoked);
+for_durable_backends!(
+    #[before_commit(Embedded)]
+    revoked_access_stays_revoked
+);
 
 /// The control, whose access nobody revokes.
 const KEPT: &str = "kept";

@@ -16,7 +16,10 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_custom_role_follows_the_policy_file);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_custom_role_follows_the_policy_file
+);
 for_one_backend!(import_names_custom_roles_and_apply_binds_them);
 
 const ROLE: &str = "projects/p1/roles/shipper";

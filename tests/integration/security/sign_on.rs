@@ -15,9 +15,19 @@ use crate::{
     for_every_backend, for_one_backend, for_redis, for_two_nodes,
 };
 
-for_every_backend!(an_administrator_lists_sessions_and_ends_one);
-for_two_nodes!(a_session_follows_its_user_on_every_node, a_stopping_node_stores_the_new_refresh_token);
-for_redis!(the_new_refresh_token_is_stored_after_a_broker_outage);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    an_administrator_lists_sessions_and_ends_one
+);
+for_two_nodes!(
+    #[before_commit()]
+    a_session_follows_its_user_on_every_node,
+    a_stopping_node_stores_the_new_refresh_token,
+);
+for_redis!(
+    #[before_commit()]
+    the_new_refresh_token_is_stored_after_a_broker_outage
+);
 for_one_backend!(
     user_info_completes_the_token_of_the_same_subject,
     a_user_in_many_groups_can_send_forms_through_a_proxy,

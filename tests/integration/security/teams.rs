@@ -15,7 +15,11 @@ use crate::{
     repository::manual,
 };
 
-for_every_backend!(a_team_sees_nothing_of_another_project, a_redrive_needs_publish_on_each_destination);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_team_sees_nothing_of_another_project,
+    a_redrive_needs_publish_on_each_destination,
+);
 for_one_backend!(
     every_route_admits_only_the_callers_with_its_permission,
     a_form_needs_the_permissions_of_its_rpc,

@@ -13,7 +13,10 @@ for_one_backend!(
     a_removed_role_neither_undoes_nor_returns,
     a_topic_does_not_bring_back_what_another_caller_has_deleted
 );
-for_every_backend!(kept_messages_count_as_stored_and_fail_no_publish);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    kept_messages_count_as_stored_and_fail_no_publish
+);
 
 const WINDOW: [(&str, &str); 1] = [("UNDO_WINDOW", "1h")];
 

@@ -22,6 +22,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes)]
     an_expired_or_nacked_message_frees_its_slot,
     a_unary_ack_frees_the_slot_of_the_stream,
     a_message_larger_than_the_byte_limit_is_delivered,
@@ -32,7 +33,10 @@ for_every_backend!(
     messages_are_shared_between_streams,
 );
 for_one_backend!(many_streams_fit_on_one_connection, a_stream_is_closed_with_unavailable_after_its_time, inflight_is_capped);
-for_durable_backends!(a_server_that_stops_ends_streams_with_unavailable_and_keeps_acks);
+for_durable_backends!(
+    #[before_commit(Embedded, Postgres)]
+    a_server_that_stops_ends_streams_with_unavailable_and_keeps_acks
+);
 
 /// With `max_outstanding_messages` of 1, the stream delivers again only after an expired ack deadline, a nack or an ack.
 async fn an_expired_or_nacked_message_frees_its_slot(backend: Backend) {

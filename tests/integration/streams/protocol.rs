@@ -29,6 +29,7 @@ for_one_backend!(
     streams_of_one_client_id_live_side_by_side,
 );
 for_every_backend!(
+    #[before_commit(Embedded)]
     an_ack_before_a_modify_is_final,
     a_message_is_delivered_until_it_is_acked,
     acks_sent_before_a_half_close_count,

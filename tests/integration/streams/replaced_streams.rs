@@ -16,6 +16,7 @@ use crate::{
 };
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
     a_busy_worker_gets_no_second_job_on_its_next_streams,
     an_idle_stream_keeps_its_allowance_beside_an_open_or_reopened_one,
     messages_without_a_receipt_do_not_follow_their_client,
@@ -32,7 +33,10 @@ for_two_nodes!(
     a_stream_is_replaced_on_another_node_after_a_drain_or_a_crash,
     a_stream_counts_as_closed_if_its_node_does_not_reply,
 );
-for_durable_backends!(a_stream_is_replaced_after_a_restart);
+for_durable_backends!(
+    #[before_commit(Embedded, Postgres)]
+    a_stream_is_replaced_after_a_restart
+);
 
 const CLIENT: &str = "worker";
 

@@ -230,22 +230,26 @@ async fn history(steps: &[Step], compacts: bool) -> (Vec<String>, u64) {
     (seen, [&rig, &other].iter().map(|rig| rig.broker.node.counters.compacted_bytes.load(Relaxed)).sum())
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 4, max_shrink_time: 30_000, failure_persistence: None, ..ProptestConfig::default() })]
+mod weekly {
+    use super::*;
 
-    #[test]
-    #[ignore = "needs PostgreSQL; run tests/run"]
-    fn compaction_changes_no_delivery_count_seek_or_export(mut steps in prop::collection::vec(step(), 40..90)) {
-        // The history starts with a gap.
-        steps.splice(0..0, [Step::Publish(50, 1), Step::Receive(0, 0), Step::Receive(1, 0), Step::Compact]);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let [(plain, none), (compacted, some)] = [false, true].map(|compacts| runtime.block_on(history(&steps, compacts)));
-        prop_assert_eq!(none, 0);
-        prop_assert!(some > 0);
-        for (index, (plain, compacted)) in plain.iter().zip(&compacted).enumerate() {
-            prop_assert_eq!(plain, compacted, "observation {}", index);
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 4, max_shrink_time: 30_000, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        #[ignore = "needs PostgreSQL; run tests/run"]
+        fn compaction_changes_no_delivery_count_seek_or_export(mut steps in prop::collection::vec(step(), 40..90)) {
+            // The history starts with a gap.
+            steps.splice(0..0, [Step::Publish(50, 1), Step::Receive(0, 0), Step::Receive(1, 0), Step::Compact]);
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let [(plain, none), (compacted, some)] = [false, true].map(|compacts| runtime.block_on(history(&steps, compacts)));
+            prop_assert_eq!(none, 0);
+            prop_assert!(some > 0);
+            for (index, (plain, compacted)) in plain.iter().zip(&compacted).enumerate() {
+                prop_assert_eq!(plain, compacted, "observation {}", index);
+            }
+            prop_assert_eq!(plain.len(), compacted.len());
         }
-        prop_assert_eq!(plain.len(), compacted.len());
     }
 }
 

@@ -46,46 +46,50 @@ fn config() -> ProptestConfig {
     ProptestConfig { cases: 10, max_shrink_time: 30_000, failure_persistence: None, ..ProptestConfig::default() }
 }
 
-proptest! {
-    #![proptest_config(config())]
+mod weekly {
+    use super::*;
 
-    #[test]
-    #[ignore = "needs PostgreSQL; run tests/run"]
-    fn two_nodes_follow_the_reference_model(
-        steps in prop::collection::vec(step(), 1..120),
-        kinds in kinds(),
-        spill_threshold in prop_oneof![Just(4), Just(30), Just(spill::THRESHOLD)],
-    ) {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run(steps, kinds, spill_threshold));
-    }
-}
+    proptest! {
+        #![proptest_config(config())]
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs PostgreSQL; run tests/run"]
-async fn competing_nodes_produce_a_valid_history() {
-    for seed in ledger::seeds() {
-        let url = empty_schema();
-        let mut rig = Rig::on(&url).await;
-        let other = rig.peer(&url).await.broker;
-        if seed % 2 == 0 {
-            [&rig.broker, &other].iter().for_each(|broker| broker.node.spill_threshold.store(4, Relaxed));
+        #[test]
+        #[ignore = "needs PostgreSQL; run tests/run"]
+        fn two_nodes_follow_the_reference_model(
+            steps in prop::collection::vec(step(), 1..120),
+            kinds in kinds(),
+            spill_threshold in prop_oneof![Just(4), Just(30), Just(spill::THRESHOLD)],
+        ) {
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run(steps, kinds, spill_threshold));
         }
-        ledger::run(&mut rig, &[other], Plan::of(seed, 4, 50), seed, |_| {}).await;
     }
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs PostgreSQL; run tests/run"]
-async fn broken_connections_produce_a_valid_history() {
-    let server = Server::start("");
-    for seed in ledger::seeds() {
-        let proxies = [Proxy::start(server.port), Proxy::start(server.port)];
-        let [here, there] = proxies.each_ref().map(|proxy| format!("{}?schema=s{seed}", server::url(&[proxy.port])));
-        let mut rig = Rig::on(&here).await;
-        let other = rig.peer(&there).await.broker;
-        let disturb =
-            |on: bool| (0..).zip(&proxies).for_each(|(n, proxy)| proxy.break_at_random(seed ^ n, BREAKS * u32::from(on)));
-        ledger::run(&mut rig, &[other], Plan::of(seed, 4, 50), seed, disturb).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs PostgreSQL; run tests/run"]
+    async fn competing_nodes_produce_a_valid_history() {
+        for seed in ledger::seeds() {
+            let url = empty_schema();
+            let mut rig = Rig::on(&url).await;
+            let other = rig.peer(&url).await.broker;
+            if seed % 2 == 0 {
+                [&rig.broker, &other].iter().for_each(|broker| broker.node.spill_threshold.store(4, Relaxed));
+            }
+            ledger::run(&mut rig, &[other], Plan::of(seed, 4, 50), seed, |_| {}).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs PostgreSQL; run tests/run"]
+    async fn broken_connections_produce_a_valid_history() {
+        let server = Server::start("");
+        for seed in ledger::seeds() {
+            let proxies = [Proxy::start(server.port), Proxy::start(server.port)];
+            let [here, there] = proxies.each_ref().map(|proxy| format!("{}?schema=s{seed}", server::url(&[proxy.port])));
+            let mut rig = Rig::on(&here).await;
+            let other = rig.peer(&there).await.broker;
+            let disturb =
+                |on: bool| (0..).zip(&proxies).for_each(|(n, proxy)| proxy.break_at_random(seed ^ n, BREAKS * u32::from(on)));
+            ledger::run(&mut rig, &[other], Plan::of(seed, 4, 50), seed, disturb).await;
+        }
     }
 }
 

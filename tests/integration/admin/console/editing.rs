@@ -8,7 +8,10 @@ use crate::{
     for_every_backend,
 };
 
-for_every_backend!(resources_are_created_edited_and_deleted);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    resources_are_created_edited_and_deleted
+);
 
 impl Console {
     pub(super) async fn submit(&self, path: &str, form: &[(&str, &str)]) -> String {

@@ -6,7 +6,10 @@ use reqwest::StatusCode;
 use super::{Console, dead, encoded, path, texts};
 use crate::{fixture::Backend, for_every_backend, for_one_backend};
 
-for_every_backend!(a_browser_confirms_a_redrive_and_keeps_a_rejected_form);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_browser_confirms_a_redrive_and_keeps_a_rejected_form
+);
 for_one_backend!(a_rejected_publish_keeps_the_form_and_gives_the_reason, a_search_counts_its_matches, policies_are_shown);
 
 impl Console {

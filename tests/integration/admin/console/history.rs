@@ -11,9 +11,19 @@ use crate::{
     for_every_backend, for_redis, for_two_nodes,
 };
 
-for_every_backend!(every_node_charts_the_traffic_of_all_nodes);
-for_two_nodes!(a_restarted_node_charts_the_same_past);
-for_redis!(a_node_without_an_admin_port_reports_its_traffic, idle_backlogs_are_not_read_for_each_sample);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    every_node_charts_the_traffic_of_all_nodes
+);
+for_two_nodes!(
+    #[before_commit()]
+    a_restarted_node_charts_the_same_past
+);
+for_redis!(
+    #[before_commit()]
+    a_node_without_an_admin_port_reports_its_traffic,
+    idle_backlogs_are_not_read_for_each_sample,
+);
 
 const SAMPLED: Duration = Duration::from_secs(50);
 

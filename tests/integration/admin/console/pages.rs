@@ -8,7 +8,11 @@ use crate::{
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(viewing_a_subscription_is_not_activity, the_redrive_form_moves_what_was_chosen);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    viewing_a_subscription_is_not_activity,
+    the_redrive_form_moves_what_was_chosen,
+);
 for_one_backend!(lists_are_searched_sorted_and_paged, redriving_everything_is_not_limited_to_one_batch);
 
 async fn lists_are_searched_sorted_and_paged(backend: Backend) {

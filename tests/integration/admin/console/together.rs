@@ -8,7 +8,11 @@ use reqwest::StatusCode;
 use super::{Console, path};
 use crate::{fixture::Backend, for_every_backend, for_one_backend};
 
-for_every_backend!(a_form_takes_effect_once, simultaneous_edits_are_merged_or_rejected);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    a_form_takes_effect_once,
+    simultaneous_edits_are_merged_or_rejected,
+);
 for_one_backend!(a_stale_form_does_not_discard_a_related_change);
 
 async fn a_form_takes_effect_once(backend: Backend) {

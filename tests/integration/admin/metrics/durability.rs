@@ -7,7 +7,11 @@ use crate::{
     tests_on,
 };
 
-tests_on! { [embedded Embedded, redis Redis, sentinel Sentinel] the_log_check_config_console_and_metrics_agree }
+tests_on! {
+    #[before_commit(Embedded, Sentinel)]
+    [embedded Embedded, redis Redis, sentinel Sentinel]
+    the_log_check_config_console_and_metrics_agree
+}
 
 fn check_config(url: &str) -> String {
     let output = Command::new(binary()).arg("check-config").env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap();

@@ -27,7 +27,11 @@ use crate::{
 
 for_two_nodes!(clients_move_to_the_node_that_has_the_broker);
 
-tests_on! { [redis_cluster RedisCluster] clients_leave_a_node_without_a_shard_only_if_another_has_it }
+tests_on! {
+    #[before_commit(RedisCluster)]
+    [redis_cluster RedisCluster]
+    clients_leave_a_node_without_a_shard_only_if_another_has_it
+}
 
 /// Longer than a node keeps its connections without its broker.
 const LONG_OUTAGE: Duration = Duration::from_secs(40);

@@ -5,11 +5,12 @@ use apache_avro::{Reader, types::Value as Avro};
 use super::*;
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes)]
     files_respect_their_limits_and_survive_an_outage,
     avro_files_follow_the_topics_schema,
     a_purged_message_is_not_written,
     a_delay_and_a_pause_apply_to_an_export,
-    a_file_is_written_at_the_limit_of_outstanding_messages
+    a_file_is_written_at_the_limit_of_outstanding_messages,
 );
 
 async fn a_delay_and_a_pause_apply_to_an_export(backend: Backend) {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 
 for_every_backend!(
+    #[before_commit(Embedded, TwoNodes)]
     #[ignore = "needs PostgreSQL; run tests/run"]
     a_bad_row_fails_alone_and_a_bad_table_costs_no_attempts
 );

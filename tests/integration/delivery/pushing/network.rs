@@ -11,6 +11,7 @@ use crate::fixture::{certificates::Authority, eventually, wait::assert_not_befor
 
 // The pause is in the memory of the node that pushes.
 tests_on! {
+    #[before_commit(Embedded, Postgres)]
     [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     retry_after_pauses_an_endpoint_although_another_request_succeeds
 }

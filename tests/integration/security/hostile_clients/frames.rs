@@ -14,7 +14,10 @@ use crate::{
 };
 
 for_one_backend!(an_authority_may_list_several_addresses);
-for_every_backend!(the_publish_response_precedes_the_delivery);
+for_every_backend!(
+    #[before_commit(Embedded)]
+    the_publish_response_precedes_the_delivery
+);
 
 const END_STREAM: u8 = 1;
 

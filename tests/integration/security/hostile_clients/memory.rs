@@ -22,8 +22,9 @@ for_one_backend!(
 );
 
 for_every_backend!(
+    #[before_commit(Embedded)]
     #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-    a_batch_to_overlapping_filters_takes_bounded_memory,
+    a_batch_to_overlapping_filters_takes_bounded_memory
 );
 
 const MAX_GROWTH_MIB: u64 = 100;

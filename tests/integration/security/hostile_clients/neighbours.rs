@@ -30,10 +30,16 @@ use crate::{
     for_durable_backends, for_one_backend, tests_on,
 };
 
-tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
+tests_on! {
+    #[before_commit(Embedded)]
+    [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     stalled_readers_delay_only_large_messages_of_their_project_and_cost_no_attempts
 }
-for_durable_backends!(a_push_that_was_read_but_not_answered_holds_little_memory, large_dead_letters_pass_through_a_small_budget);
+for_durable_backends!(
+    #[before_commit(Embedded)]
+    a_push_that_was_read_but_not_answered_holds_little_memory,
+    large_dead_letters_pass_through_a_small_budget,
+);
 for_one_backend!(
     a_stream_that_is_cut_off_still_takes_acks,
     endpoints_that_read_nothing_leave_room_for_a_healthy_one,

@@ -12,9 +12,21 @@ use crate::{
     tests_on,
 };
 
-tests_on! { [redis_cluster RedisCluster] a_change_that_is_retried_after_a_failover_is_kept }
-tests_on! { [redis_cluster RedisCluster] a_spread_subscription_is_deleted_without_its_messages_only_after_a_long_outage }
-tests_on! { [redis_cluster RedisCluster] a_spread_subscription_is_deleted_from_a_shard_that_rejects_commands }
+tests_on! {
+    #[before_commit(RedisCluster)]
+    [redis_cluster RedisCluster]
+    a_change_that_is_retried_after_a_failover_is_kept
+}
+tests_on! {
+    #[before_commit(RedisCluster)]
+    [redis_cluster RedisCluster]
+    a_spread_subscription_is_deleted_without_its_messages_only_after_a_long_outage
+}
+tests_on! {
+    #[before_commit(RedisCluster)]
+    [redis_cluster RedisCluster]
+    a_spread_subscription_is_deleted_from_a_shard_that_rejects_commands
+}
 
 fn shards(fixture: &mut Fixture) -> &mut [Redis] {
     &mut fixture.cluster.as_mut().unwrap().nodes
