@@ -1,4 +1,4 @@
-"""Kills and replaces pods that have a subscription each, under a small quota and on every broker. See tests/README.md."""
+"""Kills and replaces pods that have a subscription each, under a small quota and on every broker. See README.md."""
 
 import argparse
 import math

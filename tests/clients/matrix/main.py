@@ -1,4 +1,4 @@
-"""The subscriber matrix: each client works through a backlog of slow jobs while something happens. See tests/README.md."""
+"""The subscriber matrix: each client works through a backlog of slow jobs while something happens. See README.md."""
 
 import argparse
 import itertools

@@ -7,7 +7,7 @@ from pages import PAGES, ROOT, anchors, links
 
 class Links(unittest.TestCase):
     def test_every_link_has_a_target(self):
-        for page in PAGES:
+        for page in [*PAGES, *ROOT.glob("tests/*/*/README.md")]:
             for link in links(page):
                 with self.subTest(page=page.name, link=link):
                     path, _, anchor = link.partition("#")

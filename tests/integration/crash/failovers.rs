@@ -1,7 +1,7 @@
 //! Failovers under the auditor, on two nodes with default settings.
 //!
-//! Each store fails over once in each way. `LANDLINE_FAILOVERS` sets another count, as `tests/support/steps/failovers` does. Before each
-//! failover, the nodes' clocks step.
+//! Each store fails over once in each way. `LANDLINE_FAILOVERS` sets another count, as `tests/support/steps/failovers` does.
+//! Before each failover, the nodes' clocks step.
 
 use std::{path::Path, sync::Arc, time::Duration};
 

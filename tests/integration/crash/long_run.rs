@@ -1,4 +1,5 @@
-//! The whole fault matrix in an order chosen by a seed, with strict bounds. tests/support/steps/crash runs it and describes its variables.
+//! The whole fault matrix in an order chosen by a seed, with strict bounds. tests/support/steps/crash runs it and describes its
+//! variables.
 
 use std::{
     collections::BTreeMap,

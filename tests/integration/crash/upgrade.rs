@@ -1,4 +1,5 @@
-//! A rolling upgrade from a released binary and a rollback to it, under the auditor. `tests/support/steps/upgrade` runs these tests.
+//! A rolling upgrade from a released binary and a rollback to it, under the auditor. `tests/support/steps/upgrade` runs these
+//! tests.
 
 use std::{path::Path, sync::Arc, time::Duration};
 

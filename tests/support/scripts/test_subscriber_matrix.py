@@ -1,4 +1,4 @@
-"""The subscriber matrix draws its cells, counts what workers report, and judges cells as tests/README.md says."""
+"""The subscriber matrix draws its cells, counts what workers report, and judges cells as its README says."""
 
 import math
 import re

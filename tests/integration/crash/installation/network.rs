@@ -1,7 +1,8 @@
 //! Machines in network namespaces, joined by a bridge, and packet filters between them.
 //!
-//! tests/support/steps/crash starts each test in an empty network namespace. That one holds the bridge, the load balancer, the clients and the
-//! destinations. Where namespaces are not permitted, every machine is the loopback interface and no packets can be filtered.
+//! tests/support/steps/crash starts each test in an empty network namespace. That one holds the bridge, the load balancer, the
+//! clients and the destinations. Where namespaces are not permitted, every machine is the loopback interface and no packets can
+//! be filtered.
 
 use std::{
     io::Read,
