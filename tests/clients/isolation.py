@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from manual.pages import code_blocks
+from docs.manual.pages import code_blocks
 from support import BINARY
 
 PAGE = "docs/using/unmodified-applications.md"

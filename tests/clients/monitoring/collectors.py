@@ -22,7 +22,7 @@ from pathlib import Path
 from brokers import BALANCER
 from google.cloud import pubsub_v1
 from isolation import SECURITY, application_environment, isolate, resolving
-from manual.pages import code_blocks
+from docs.manual.pages import code_blocks
 from run import NAMES, create_credentials, reader_environment
 from support import Node, RedisProcess, accepts, fetch, free_port, wait_until
 
