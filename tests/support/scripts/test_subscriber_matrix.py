@@ -16,7 +16,8 @@ import fixed  # noqa: E402
 import grid  # noqa: E402
 import rules  # noqa: E402
 from cell import BALANCERS, BROKERS, EVENTS, HTTP_PROXIES, Batch, Cell  # noqa: E402
-from clients import CLIENTS, PARTIAL  # noqa: E402
+# mypy takes this name for the directory tests/clients.
+from clients import CLIENTS, PARTIAL  # type: ignore[attr-defined]  # noqa: E402
 from pool import Task, run_all  # noqa: E402
 from record import Outcome, Record  # noqa: E402
 
