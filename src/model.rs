@@ -2,6 +2,7 @@
 
 pub mod access;
 pub(crate) mod addresses;
+pub(crate) mod encryption;
 pub(crate) mod export;
 pub(crate) mod finality;
 pub(crate) mod incomplete;
@@ -12,6 +13,7 @@ pub(crate) mod meter;
 pub(crate) mod migration;
 pub(crate) mod names;
 pub(crate) mod policy;
+pub(crate) mod projects;
 pub(crate) mod quota;
 pub(crate) mod recipients;
 pub(crate) mod resource;

@@ -4,12 +4,12 @@ mod bucket;
 mod entry;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use self::entry::{Entry, scalar};
+use self::entry::Entry;
 use super::{
     files::{s3::Bucket, store::Store},
     rows::database::Database,
@@ -17,15 +17,13 @@ use super::{
 use crate::{
     model::{
         export::{BigQuery, CloudStorage, Fault, FaultKind},
-        names::is_project_id,
+        projects::Projects,
     },
     util::text_file::{
         self,
         yaml::{Error, Node},
     },
 };
-
-const EVERY_PROJECT: &str = "*";
 
 pub(super) struct Mapping {
     buckets: BTreeMap<String, Mapped<Store>>,
@@ -34,7 +32,7 @@ pub(super) struct Mapping {
 
 struct Mapped<T> {
     destination: Arc<T>,
-    projects: BTreeSet<String>,
+    projects: Projects,
 }
 
 /// Where a bucket's files go, and who may write there.
@@ -42,7 +40,7 @@ pub(super) struct Place {
     bucket: String,
     /// Absolute for a directory.
     path: PathBuf,
-    projects: BTreeSet<String>,
+    projects: Projects,
 }
 
 impl Mapping {
@@ -103,7 +101,7 @@ pub(super) fn read_store(path: &Path, url: &str) -> Result<Bucket, String> {
 
 fn find<T>(section: &BTreeMap<String, Mapped<T>>, noun: &str, name: &str, project: &str) -> Result<Arc<T>, Fault> {
     let mapped = section.get(name).ok_or_else(|| FaultKind::Unmapped.because(format!("EXPORTS_FILE has no {noun} {name}")))?;
-    if !mapped.projects.iter().any(|listed| listed == project || listed == EVERY_PROJECT) {
+    if !mapped.projects.allows(project) {
         return Err(
             FaultKind::Unmapped.because(format!("EXPORTS_FILE does not list the project {project} for the {noun} {name}"))
         );
@@ -117,9 +115,9 @@ pub(super) fn overlaps(mut places: Vec<Place>) -> Vec<String> {
         place.path = place.path.canonicalize().unwrap_or_else(|_| place.path.clone());
     }
     let mut warnings = Vec::new();
-    for inner in places.iter().filter(|inner| !inner.projects.contains(EVERY_PROJECT)) {
+    for inner in places.iter().filter(|inner| !inner.projects.allows_all()) {
         for outer in places.iter().filter(|outer| inner.path.starts_with(&outer.path)) {
-            if let Some(project) = outer.projects.difference(&inner.projects).next() {
+            if let Some(project) = outer.projects.0.difference(&inner.projects.0).next() {
                 warnings.push(format!(
                     "EXPORTS_FILE: the bucket {:?} lies inside the bucket {:?}, through which the project {project:?} can write to it",
                     inner.bucket, outer.bucket
@@ -140,7 +138,7 @@ fn section<T>(
     let entries = section.entries().ok_or_else(|| file.error(key, "must be a map from names to destinations"))?;
     let read = |name: &str, node: &Node| -> Result<Mapped<T>, Error> {
         let entry = Entry::new(node, keys)?;
-        Ok(Mapped { destination: Arc::new(open(name, entry)?), projects: projects(entry)? })
+        Ok(Mapped { destination: Arc::new(open(name, entry)?), projects: Projects::read(node)? })
     };
     let mut mapped = BTreeMap::new();
     for (name, _, node) in entries {
@@ -148,20 +146,6 @@ fn section<T>(
         mapped.insert(name.clone(), entry);
     }
     Ok(mapped)
-}
-
-fn projects(entry: Entry<'_>) -> Result<BTreeSet<String>, Error> {
-    if entry.is_empty("projects") {
-        return Ok(BTreeSet::new());
-    }
-
-    let items =
-        entry.get("projects").and_then(Node::items).ok_or_else(|| entry.error("projects", "must be a list, such as [shop]"))?;
-    let project = |item: &Node| match scalar(item) {
-        Some(project) if !item.is_null() && (project == EVERY_PROJECT || is_project_id(project)) => Ok(project.to_owned()),
-        other => Err((item.place, format!("projects: {:?} is neither a project ID nor \"*\"", other.unwrap_or_default()))),
-    };
-    items.iter().map(project).collect()
 }
 
 fn dataset(name: &str, entry: Entry<'_>) -> Result<Database, Error> {
@@ -214,7 +198,7 @@ mod tests {
     #[test]
     fn a_destination_whose_last_project_was_removed_admits_none() {
         let mapping = Mapping::parse("buckets:\n  a:\n    url: file:///x\n    projects:\ndatasets:\n").unwrap();
-        assert!(mapping.buckets["a"].projects.is_empty());
+        assert!(mapping.buckets["a"].projects.0.is_empty());
 
         let (_, why) = Mapping::parse("buckets:\ndatasets:\n").err().unwrap();
         assert!(why.contains("`buckets: {}`"), "{why}");

@@ -115,6 +115,14 @@ impl Node {
         }
     }
 
+    /// A scalar as it was written, so that a project such as `007` keeps its zeros.
+    pub fn text(&self) -> Option<&str> {
+        match &self.content {
+            Content::Scalar { text, .. } => Some(text),
+            _ => None,
+        }
+    }
+
     /// The entries of a map.
     pub fn entries(&self) -> Option<&[(String, Place, Node)]> {
         match &self.content {

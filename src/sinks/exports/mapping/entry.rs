@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::{
     model::text::clipped,
     sinks::exports::files::credentials::read_secret,
-    util::text_file::yaml::{Content, Error, Node},
+    util::text_file::yaml::{Error, Node},
 };
 
 #[derive(Clone, Copy)]
@@ -25,18 +25,13 @@ impl<'a> Entry<'a> {
         self.0.get(key).filter(|node| !node.is_null())
     }
 
-    /// Whether the key is present without a value, as it is after the last item of its list was removed.
-    pub fn is_empty(self, key: &str) -> bool {
-        self.0.get(key).is_some_and(Node::is_null)
-    }
-
     /// An error at the key's value, or at the map if it has no such key.
     pub fn error(self, key: &str, why: impl std::fmt::Display) -> Error {
         (self.get(key).unwrap_or(self.0).place, format!("{key}: {why}"))
     }
 
     pub fn text(self, key: &str) -> Result<Option<&'a str>, Error> {
-        self.get(key).map(|node| scalar(node).ok_or_else(|| self.error(key, "must be a single value"))).transpose()
+        self.get(key).map(|node| node.text().ok_or_else(|| self.error(key, "must be a single value"))).transpose()
     }
 
     pub fn required(self, key: &str) -> Result<&'a str, Error> {
@@ -62,13 +57,5 @@ impl<'a> Entry<'a> {
     /// Fails if any of the keys is present.
     pub fn forbid(self, keys: &[&str], why: &str) -> Result<(), Error> {
         keys.iter().find(|key| self.get(key).is_some()).map_or(Ok(()), |key| Err(self.error(key, why)))
-    }
-}
-
-/// The text as it was written, so that a project such as `007` keeps its zeros.
-pub fn scalar(node: &Node) -> Option<&str> {
-    match &node.content {
-        Content::Scalar { text, .. } => Some(text),
-        _ => None,
     }
 }
