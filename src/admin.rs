@@ -117,7 +117,7 @@ impl Admin {
     /// Starts to sample the counters that findings need, and to report the findings to other nodes.
     pub(crate) fn start_checks(self: &Arc<Self>, connector: &Connector) {
         let admin = Arc::downgrade(self);
-        connector.operations.report_from(admin.clone());
+        connector.diagnostics.report_from(admin.clone());
         crate::util::task::spawn(diagnosis::installation::sample(admin));
     }
 

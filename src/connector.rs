@@ -5,7 +5,8 @@
 //! | Part | Job |
 //! |---|---|
 //! | `Monitor` | Samples backlogs and message rates |
-//! | `Operations` | Diagnosis, peek, tail and redrive |
+//! | `Diagnostics` | Explains why a subscription is not delivering |
+//! | `Operations` | Peek, tail and redrive |
 //! | `Delivery` | Leases, acks, seeks and dead letters |
 //! | `Publisher` | Checks and stores messages |
 //! | `Resources` | Topics, subscriptions, snapshots, schemas and policies, and their cache |
@@ -17,8 +18,8 @@
 use std::sync::Arc;
 
 use self::{
-    delivery::Delivery, monitor::Monitor, observer::Observer, operations::Operations, peers::Peers, publish::Publisher,
-    resources::Resources, secret::Keyring, supervisor::Supervisor, transforms::Transforms,
+    delivery::Delivery, diagnosis::Diagnostics, monitor::Monitor, observer::Observer, operations::Operations, peers::Peers,
+    publish::Publisher, resources::Resources, secret::Keyring, supervisor::Supervisor, transforms::Transforms,
 };
 use crate::{audit::AuditLog, broker::Engine, budget::Pools, telemetry::Tracer};
 
@@ -93,6 +94,7 @@ pub struct Connector {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) delivery: Arc<Delivery>,
     pub(crate) operations: Arc<Operations>,
+    pub(crate) diagnostics: Diagnostics,
     pub(crate) monitor: Arc<Monitor>,
 }
 
@@ -125,11 +127,24 @@ impl Connector {
         ));
         let operations =
             Arc::new(Operations::new(resources.clone(), publisher.clone(), delivery.clone(), peers.clone(), observer.clone()));
+        let diagnostics = Diagnostics::new(resources.clone(), operations.clone(), peers.clone());
         let monitor = Arc::new(Monitor::new(resources.clone(), delivery.clone(), observer.clone(), peers.clone()));
         resources.start(&supervisor);
         publisher.start(&supervisor);
         delivery.start(&supervisor, peers.clone());
-        Ok(Arc::new(Self { broker, options, supervisor, observer, peers, resources, publisher, delivery, operations, monitor }))
+        Ok(Arc::new(Self {
+            broker,
+            options,
+            supervisor,
+            observer,
+            peers,
+            resources,
+            publisher,
+            delivery,
+            operations,
+            diagnostics,
+            monitor,
+        }))
     }
 
     /// Prepares for the end: streams end with UNAVAILABLE, long polls answer, and whatever clients have sent is settled when

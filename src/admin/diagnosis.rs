@@ -39,7 +39,7 @@ pub(super) async fn diagnose(
         is_used: false.into(),
     };
 
-    let mut diagnosis = connector.operations.diagnose(name, reveal).await?;
+    let mut diagnosis = connector.diagnostics.diagnose(name, reveal).await?;
     if diagnosis.quotes_messages {
         admin.audit_log().view(&audit::record(operator, peer, (method::VIEW_MESSAGES, "diagnose"), name.as_str()));
     }

@@ -22,10 +22,10 @@ use std::{sync::Arc, time::Duration};
 use serde::Serialize;
 
 use self::{causes::Cause, sample::Sampled};
-use super::operations::Operations;
+use super::{ConnectorConfig, operations::Operations, peers::Peers, resources::Resources};
 pub(crate) use crate::connector::observer::protected::Reveal;
 use crate::{
-    broker::{Kind, QueueStats},
+    broker::{Engine, Kind, QueueStats},
     connector::{
         ConnectorError,
         observer::{
@@ -298,13 +298,26 @@ fn duration(ms: u64) -> String {
     humantime::format_duration(Duration::from_secs(ms / 1000)).to_string()
 }
 
-impl Operations {
+/// Gathers the facts from the broker and from the other nodes.
+pub(crate) struct Diagnostics {
+    broker: Arc<dyn Engine>,
+    options: Arc<ConnectorConfig>,
+    resources: Arc<Resources>,
+    operations: Arc<Operations>,
+    peers: Arc<Peers>,
+}
+
+impl Diagnostics {
+    pub(super) fn new(resources: Arc<Resources>, operations: Arc<Operations>, peers: Arc<Peers>) -> Self {
+        Self { broker: resources.broker.clone(), options: resources.options.clone(), resources, operations, peers }
+    }
+
     pub(crate) async fn diagnose(&self, name: &SubscriptionName, reveal: Reveal) -> Result<Diagnosis, ConnectorError> {
         let (stored, version) = self.resources.read_stored(name).await?;
         let (retention_ms, subscription) = (stored.retention_ms(), stored.subscription);
         let (connected, reports) = self.reports(&subscription).await?;
         let topic = self.resources.catalog.read::<Topic>(Kind::Topic, subscription.topic.as_str()).await?;
-        let backlog = self.backlog(name).await?;
+        let backlog = self.operations.backlog(name).await?;
         let now_ms = self.broker.now_ms();
         let sample = if backlog.stats.undelivered_messages == 0 { Vec::new() } else { self.sample(&subscription).await? };
         let is_empty = backlog.stats.undelivered_messages + backlog.scheduled == 0;

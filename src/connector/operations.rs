@@ -1,4 +1,4 @@
-//! Tools for operators: diagnosis, peek, tail and redrive.
+//! Tools for operators: peek, tail and redrive.
 
 pub(crate) mod backlog;
 pub(crate) mod counters;
@@ -16,13 +16,13 @@ use super::{ConnectorConfig, delivery::Delivery, observer::Observer, peers::Peer
 use crate::broker::Engine;
 
 pub(crate) struct Operations {
-    pub(super) broker: Arc<dyn Engine>,
-    pub(super) options: Arc<ConnectorConfig>,
-    pub(super) resources: Arc<Resources>,
-    pub(super) publisher: Arc<Publisher>,
-    pub(super) delivery: Arc<Delivery>,
-    pub(super) peers: Arc<Peers>,
-    pub(super) observer: Arc<Observer>,
+    broker: Arc<dyn Engine>,
+    options: Arc<ConnectorConfig>,
+    resources: Arc<Resources>,
+    publisher: Arc<Publisher>,
+    delivery: Arc<Delivery>,
+    peers: Arc<Peers>,
+    observer: Arc<Observer>,
 }
 
 impl Operations {

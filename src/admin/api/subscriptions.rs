@@ -48,7 +48,7 @@ pub(super) async fn diagnosis(
 
 pub(super) async fn consumers(viewer: Viewer, Path((project, id)): ResourcePath) -> Result<Json<Consumers>, ApiError> {
     let name = SubscriptionName::new(&project, &id)?;
-    Ok(Json(viewer.connector.operations.consumers(&name).await?))
+    Ok(Json(viewer.connector.diagnostics.consumers(&name).await?))
 }
 
 #[derive(Default, Deserialize)]

@@ -85,5 +85,5 @@ pub(super) async fn installation(State(admin): State<Arc<Admin>>, operator: Opti
 }
 
 pub(super) async fn nodes(viewer: Viewer) -> Result<Json<Value>, ApiError> {
-    Ok(Json(json!({"nodes": viewer.connector.operations.observations().await?.nodes})))
+    Ok(Json(json!({"nodes": viewer.connector.diagnostics.observations().await?.nodes})))
 }

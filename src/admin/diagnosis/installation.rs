@@ -33,7 +33,7 @@ impl Admin {
     pub(crate) async fn diagnose_installation(&self, access: &Access, wait: Duration) -> Vec<NodeFinding> {
         let ask_others = async {
             let connector = self.connector()?;
-            timeout(wait, connector.operations.findings_of_other_nodes()).await.ok()?.ok()
+            timeout(wait, connector.diagnostics.findings_of_other_nodes()).await.ok()?.ok()
         };
         let (unready, others) = tokio::join!(readiness::check(self, wait), ask_others);
 

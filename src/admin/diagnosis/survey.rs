@@ -206,7 +206,7 @@ impl Memory {
 
 /// Checks `items` with one query to the other nodes.
 async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> Result<Survey, ConnectorError> {
-    let mut observations = connector.operations.observations().await?;
+    let mut observations = connector.diagnostics.observations().await?;
 
     // A dead-letter topic can be shared with subscriptions that are not among `items`.
     let all: Vec<_> = inventory.resources().subscriptions.values().map(|item| item.summary.clone()).collect();
@@ -245,7 +245,7 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
                         scheduled: item.scheduled,
                         is_throttled: item.is_throttled,
                     };
-                    connector.operations.status(subject, &mut observations)
+                    connector.diagnostics.status(subject, &mut observations)
                 }
             };
             statuses.insert(summary.queue.incarnation, Arc::new(status));
@@ -259,7 +259,7 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
 async fn diagnose(connector: &Connector, items: Vec<Item>, limit: Duration) -> Vec<(Item, Option<Arc<Status>>)> {
     let one = |item: Item| async move {
         let status = connector
-            .operations
+            .diagnostics
             .diagnose(&item.summary.name, Reveal::default())
             .await
             .ok()

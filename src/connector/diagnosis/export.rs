@@ -1,6 +1,6 @@
 //! Causes that stop or slow an export subscription.
 
-use super::{ERROR, Facts, Finding, WARNING, causes, duration};
+use super::{Diagnostics, ERROR, Facts, Finding, WARNING, causes, duration};
 use crate::{
     connector::{
         ConnectorError,
@@ -8,7 +8,6 @@ use crate::{
             activity::{Consumer, ConsumerKind},
             protected::{FromBacklog, FromDestination, Protected},
         },
-        operations::Operations,
     },
     model::{Subscription, SubscriptionName, export::FaultKind},
 };
@@ -42,10 +41,10 @@ struct Failure {
 
 impl Export {
     /// `None` unless it is an export subscription.
-    pub async fn of(operations: &Operations, name: &SubscriptionName) -> Result<Option<Self>, ConnectorError> {
-        let (stored, _) = operations.resources.read_stored(name).await?;
+    pub async fn of(diagnostics: &Diagnostics, name: &SubscriptionName) -> Result<Option<Self>, ConnectorError> {
+        let (stored, _) = diagnostics.resources.read_stored(name).await?;
         let Some((_, destination)) = stored.export.destination() else { return Ok(None) };
-        let status = operations.resources.export_status(&stored.subscription).await?;
+        let status = diagnostics.resources.export_status(&stored.subscription).await?;
 
         let fault = status.fault.map(|fault| Fault {
             kind: fault.kind,

@@ -4,8 +4,8 @@ use std::sync::Weak;
 
 use serde::{Deserialize, Serialize};
 
-use super::{causes::Cause, status::State};
-use crate::connector::{ConnectorError, operations::Operations, peers::Query};
+use super::{Diagnostics, causes::Cause, status::State};
+use crate::connector::{ConnectorError, peers::Query};
 
 /// It owns its texts, so that a node can pass on a cause that only a later release knows.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub(crate) struct OtherNodes {
     pub older: Vec<String>,
 }
 
-impl Operations {
+impl Diagnostics {
     /// Makes this node tell the others what these checks find.
     pub(crate) fn report_from(&self, checks: Weak<dyn NodeChecks>) {
         let _ = self.peers.checks.set(Box::new(move || serde_json::json!(checks.upgrade().map(|checks| checks.findings()))));

@@ -1,12 +1,12 @@
 //! Causes that stop delivery to a Redis stream.
 
-use super::{ERROR, Facts, Finding, WARNING, causes, count};
+use super::{Diagnostics, ERROR, Facts, Finding, WARNING, causes, count};
 use crate::{
     broker::{
         EngineError,
         engine::streams::{Direction, Status},
     },
-    connector::{operations::Operations, resources::catalog::queue_ref},
+    connector::resources::catalog::queue_ref,
     model::{Subscription, text::clipped},
 };
 
@@ -20,16 +20,16 @@ pub(super) struct RedisStream {
 
 impl RedisStream {
     /// `None` unless the subscription is delivered to a stream.
-    pub async fn of(operations: &Operations, subscription: &Subscription) -> Option<Self> {
-        let queue = operations.options.is_bridged(subscription).then(|| queue_ref(subscription))?;
-        let stream = operations.broker.redis_extras()?.native_stream(Direction::Outbound, &queue.channel)?;
-        Some(Self { status: Some(stream.status().await), max_length: operations.options.redis_streams_max_length })
+    pub async fn of(diagnostics: &Diagnostics, subscription: &Subscription) -> Option<Self> {
+        let queue = diagnostics.options.is_bridged(subscription).then(|| queue_ref(subscription))?;
+        let stream = diagnostics.broker.redis_extras()?.native_stream(Direction::Outbound, &queue.channel)?;
+        Some(Self { status: Some(stream.status().await), max_length: diagnostics.options.redis_streams_max_length })
     }
 
     /// The same without a request to the broker.
-    pub fn unread(operations: &Operations, subscription: &Subscription) -> Option<Self> {
-        let max_length = operations.options.redis_streams_max_length;
-        operations.options.is_bridged(subscription).then_some(Self { status: None, max_length })
+    pub fn unread(diagnostics: &Diagnostics, subscription: &Subscription) -> Option<Self> {
+        let max_length = diagnostics.options.redis_streams_max_length;
+        diagnostics.options.is_bridged(subscription).then_some(Self { status: None, max_length })
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::HashSet;
 
+use super::Diagnostics;
 use crate::{
     broker::DeliveryState,
     connector::{
         ConnectorError,
         observer::protected::{FromBacklog, Protected},
         operations::{
-            Operations,
             backlog::Schedule,
             peek::{PeekedMessage, no_memory},
         },
@@ -43,7 +43,7 @@ impl From<PeekedMessage> for Sampled {
     }
 }
 
-impl Operations {
+impl Diagnostics {
     /// The oldest messages, except those that wait for their time or behind such a message of their ordering key.
     pub(super) async fn sample(&self, subscription: &Subscription) -> Result<Vec<Sampled>, ConnectorError> {
         let schedule = Schedule::new(subscription, self.broker.now_ms());
@@ -60,7 +60,7 @@ impl Operations {
         let mut sample = Vec::new();
         let mut from = 0;
         for _ in 0..SAMPLE_SEARCHES {
-            let found = match self.search(&subscription.name, &Selector::default(), from, SAMPLE_MESSAGES).await {
+            let found = match self.operations.search(&subscription.name, &Selector::default(), from, SAMPLE_MESSAGES).await {
                 Err(error) if error == no_memory() => break,
                 found => found?,
             };

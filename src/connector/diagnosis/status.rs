@@ -8,7 +8,8 @@ use std::{collections::HashMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Cause, Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, Reveal, TopicState, causes, redis_stream::RedisStream,
+    Cause, Consumers, DeadLetterTopic, Diagnosis, Diagnostics, ERROR, Facts, Finding, Reveal, TopicState, causes,
+    redis_stream::RedisStream,
 };
 use crate::{
     broker::QueueStats,
@@ -19,7 +20,6 @@ use crate::{
             activity::{Consumer, ConsumerKind, Report},
             quotas::QuotaReport,
         },
-        operations::Operations,
         peers::Query,
     },
     model::Subscription,
@@ -151,7 +151,7 @@ fn total(counts: &[(ConsumerKind, usize)]) -> usize {
     counts.iter().map(|(_, count)| count).sum()
 }
 
-impl Operations {
+impl Diagnostics {
     /// Queries every node once.
     pub(crate) async fn observations(&self) -> Result<Observations, ConnectorError> {
         let replies = self.peers.query::<NodeReport>(&Query::Survey).await?;

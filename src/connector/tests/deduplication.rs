@@ -43,7 +43,7 @@ async fn forgotten_keys_are_counted_and_diagnosed() {
     rig.connector.create_topic(labelled(&[BY_ID])).await.unwrap();
     let subscription = rig.subscription("s11", "t11").await;
     let finding = async || {
-        let findings = rig.connector.operations.diagnose(&subscription.name, Default::default()).await.unwrap().findings;
+        let findings = rig.connector.diagnostics.diagnose(&subscription.name, Default::default()).await.unwrap().findings;
         findings
             .into_iter()
             .find(|finding| finding.cause.name == "deduplication_key_limit")

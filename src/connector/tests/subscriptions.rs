@@ -327,7 +327,7 @@ async fn a_diagnosis_reports_the_payloads_that_redis_has_lost() {
     connector.publish(&topic_name("t11"), vec![EncodedMessage::encode(b"m", [], "").wire().clone(); 2]).await.unwrap();
 
     let evidence = async || {
-        let findings = connector.operations.diagnose(&name, Default::default()).await.unwrap().findings;
+        let findings = connector.diagnostics.diagnose(&name, Default::default()).await.unwrap().findings;
         findings.into_iter().find(|finding| finding.cause.name == "payloads_lost").map(|finding| finding.evidence.concat())
     };
     assert_eq!(evidence().await, None);
