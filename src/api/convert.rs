@@ -24,8 +24,7 @@ pub(crate) use export::{described, export_draft, rejection};
 pub use schema::{definition_draft, detail, schema};
 pub use snapshot::{seek_target, snapshot, snapshot_draft};
 pub use subscription::{push_config, subscription_draft};
-pub(crate) use topic::described_topic;
-pub use topic::{encoding, topic_draft};
+pub use topic::{encoding, topic, topic_draft};
 
 /// Shown in place of a topic that was deleted.
 pub(crate) const DELETED_TOPIC: &str = "_deleted-topic_";

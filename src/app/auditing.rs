@@ -216,7 +216,7 @@ impl TopicPublisher {
             // The cached topic can be older than the subscription.
             Ok(_) | Err(ConnectorError::NotFound(_)) => match self.connector.resources.get_topic(&self.topic).await {
                 Err(ConnectorError::NotFound(_)) => Ok(true),
-                found => Ok(found?.view.topic.incarnation != subscription.topic_incarnation),
+                found => Ok(found?.topic.incarnation != subscription.topic_incarnation),
             },
             Err(error) => Err(error),
         }

@@ -8,7 +8,7 @@ use crate::{
     connector::{
         ConnectorError,
         draft::TopicDraft,
-        resources::{Resources, topics::DescribedTopic},
+        resources::{Resources, topics::TopicView},
     },
     model::{PushConfig, export::Export},
 };
@@ -83,7 +83,7 @@ impl Requester<'_> {
         draft: TopicDraft,
         mask: &[String],
         expected_version: Option<u64>,
-    ) -> Result<DescribedTopic, AdmissionError> {
+    ) -> Result<TopicView, AdmissionError> {
         let required = Requirements::set_expiry(&draft.name);
         let may_delete = self
             .under_policies()

@@ -133,7 +133,7 @@ struct Page {
 /// One topic.
 pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = TopicName::new(&project, &id)?;
-    let view = context.connector.resources.get_topic(&name).await?.view;
+    let view = context.connector.resources.get_topic(&name).await?;
     let topic = &view.topic;
     let resource = Resource::new("topics", &project, &id, "");
     let (survey, totals) = tokio::join!(context.survey(), context.connector.operations.topic_totals(&name));

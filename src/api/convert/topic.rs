@@ -6,7 +6,6 @@ use crate::{
     connector::{
         TopicView,
         draft::{DELETED_SCHEMA, SchemaDraft, TopicDraft},
-        resources::topics::DescribedTopic,
     },
     model::{Encoding, SchemaSettings, StoragePolicy},
 };
@@ -48,7 +47,10 @@ fn schema_draft(settings: pb::SchemaSettings) -> SchemaDraft {
 
 /// A topic as callers see it.
 pub fn topic(view: TopicView) -> pb::Topic {
-    let TopicView { topic, schema_deleted } = view;
+    let TopicView { topic, schema_deleted, exact_durations } = view;
+    let mut message_retention_duration = topic.message_retention_ms.map(duration_ms);
+    refine(&mut message_retention_duration, exact_durations.retention);
+
     pb::Topic {
         name: topic.name.to_string(),
         labels: topic.labels,
@@ -58,17 +60,11 @@ pub fn topic(view: TopicView) -> pb::Topic {
         }),
         kms_key_name: topic.kms_key_name,
         schema_settings: topic.schema_settings.map(|settings| schema_settings(settings, schema_deleted)),
-        message_retention_duration: topic.message_retention_ms.map(duration_ms),
+        message_retention_duration,
         state: pb::topic::State::Active.into(),
         message_transforms: topic.message_transforms.into_iter().map(transform).collect(),
         ..pb::Topic::default()
     }
-}
-
-pub(crate) fn described_topic(described: DescribedTopic) -> pb::Topic {
-    let mut shown = topic(described.view);
-    refine(&mut shown.message_retention_duration, described.exact_durations.retention);
-    shown
 }
 
 fn schema_settings(settings: SchemaSettings, deleted: bool) -> pb::SchemaSettings {

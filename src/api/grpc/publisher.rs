@@ -60,7 +60,7 @@ impl Publisher for PublisherService {
         let required = Requirements::create_topic(&draft);
         let work = async {
             let topic = self.connector.resources.create_topic(draft).await.map_err(status_of)?;
-            Ok(Response::new(convert::described_topic(topic)))
+            Ok(Response::new(convert::topic(topic)))
         };
         self.gate.change_requiring(required, &caller, record, work).await
     }
@@ -73,7 +73,7 @@ impl Publisher for PublisherService {
         let required = Requirements::update_topic(&draft, &mask);
         let work = async {
             let updated = self.gate.requester(&caller).update_topic(&self.connector.resources, draft, &mask, None).await;
-            Ok(Response::new(convert::described_topic(updated.map_err(admission_status)?)))
+            Ok(Response::new(convert::topic(updated.map_err(admission_status)?)))
         };
         self.gate.change_requiring(required, &caller, record, work).await
     }
@@ -107,7 +107,7 @@ impl Publisher for PublisherService {
         let request = self.gate.admit(request).await?.0;
         let name = convert::name(&request.get_ref().topic)?;
         let topic = self.connector.resources.get_topic(&name).await.map_err(status_of)?;
-        Ok(Response::new(convert::described_topic(topic)))
+        Ok(Response::new(convert::topic(topic)))
     }
 
     async fn list_topics(&self, request: Request<pb::ListTopicsRequest>) -> Result<Response<pb::ListTopicsResponse>, Status> {
@@ -115,7 +115,7 @@ impl Publisher for PublisherService {
         let pb::ListTopicsRequest { project, page_size, page_token } = request.into_inner();
         let page =
             self.connector.resources.list_topics(&project, &convert::page(page_size, page_token)).await.map_err(status_of)?;
-        let topics = page.items.into_iter().map(convert::described_topic).collect();
+        let topics = page.items.into_iter().map(convert::topic).collect();
         Ok(Response::new(pb::ListTopicsResponse { topics, next_page_token: page.next_token }))
     }
 

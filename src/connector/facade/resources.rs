@@ -17,7 +17,7 @@ impl Connector {
     /// # Errors
     /// [`Error::Exists`], or a field that is not legal.
     pub async fn create_topic(&self, draft: TopicDraft) -> Result<TopicView, Error> {
-        Ok(self.resources.create_topic(draft).await?.view)
+        self.resources.create_topic(draft).await
     }
 
     /// Reads a topic.
@@ -25,7 +25,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn get_topic(&self, name: &TopicName) -> Result<TopicView, Error> {
-        Ok(self.resources.get_topic(name).await?.view)
+        self.resources.get_topic(name).await
     }
 
     /// Lists the topics of a project, `projects/{id}`, by name.
@@ -33,8 +33,7 @@ impl Connector {
     /// # Errors
     /// A bad project, page size or page token.
     pub async fn list_topics(&self, project: &str, page: &PageRequest) -> Result<Page<TopicView>, Error> {
-        let Page { items, next_token } = self.resources.list_topics(project, page).await?;
-        Ok(Page { items: items.into_iter().map(|described| described.view).collect(), next_token })
+        self.resources.list_topics(project, page).await
     }
 
     /// Changes the fields that `mask` names, all or none.
@@ -42,7 +41,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad mask, or a named field that is not legal.
     pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, Error> {
-        Ok(self.resources.update_topic(draft, mask).await?.view)
+        self.resources.update_topic(draft, mask).await
     }
 
     /// Deletes a topic. Its subscriptions live on with the messages they have and nothing new.

@@ -98,7 +98,7 @@ fn schema(onto: &mut TopicDraft, from: &TopicDraft, copy: fn(&mut SchemaDraft, S
     copy_part(&mut onto.schema_settings, &from.schema_settings, copy);
 }
 
-/// A topic's record. The public [`Topic`] cannot gain a field.
+/// A topic's record: the public [`Topic`], and what only the server reads.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StoredTopic {
     #[serde(flatten)]
@@ -108,13 +108,6 @@ pub(crate) struct StoredTopic {
     /// See [`expiry`](Self::expiry).
     #[serde(default, rename = "expiry", skip_serializing_if = "Option::is_none")]
     pub checked_expiry: Option<Expiry>,
-}
-
-/// A topic as the API returns it.
-#[derive(Debug)]
-pub(crate) struct DescribedTopic {
-    pub view: TopicView,
-    pub exact_durations: ExactDurations,
 }
 
 /// The change that writes a topic's record, if what it expects is there.
@@ -136,6 +129,7 @@ pub struct TopicView {
     pub topic: Topic,
     /// The schema of the topic's settings was deleted, even if another one has its name by now.
     pub schema_deleted: bool,
+    pub(crate) exact_durations: ExactDurations,
 }
 
 /// Checks one field of a draft and sets it. Schema settings are read from the store and transforms are tried: see
@@ -202,7 +196,7 @@ pub(in crate::connector) fn new_incarnation() -> u64 {
 
 impl Resources {
     /// Creates a topic. If it has a label for expiry, the caller must be allowed to delete the project's subscriptions.
-    pub async fn create_topic(&self, draft: TopicDraft) -> Result<DescribedTopic, ConnectorError> {
+    pub async fn create_topic(&self, draft: TopicDraft) -> Result<TopicView, ConnectorError> {
         let name = TopicName::parse(&draft.name)?;
         let existing = async { self.read_topic(&name).await.map(|(topic, _)| topic.labels) };
         spelling::check_creation(Holder::Topic, &draft.labels, existing).await?;
@@ -223,16 +217,12 @@ impl Resources {
     }
 
     /// Reads a topic.
-    pub async fn get_topic(&self, name: &TopicName) -> Result<DescribedTopic, ConnectorError> {
+    pub async fn get_topic(&self, name: &TopicName) -> Result<TopicView, ConnectorError> {
         self.topic_view(self.read_stored_topic(name).await?.0).await
     }
 
-    async fn topic_view(
-        &self,
-        StoredTopic { topic, exact_durations, .. }: StoredTopic,
-    ) -> Result<DescribedTopic, ConnectorError> {
-        let view = TopicView { schema_deleted: self.schema_deleted(&topic).await?, topic };
-        Ok(DescribedTopic { view, exact_durations })
+    async fn topic_view(&self, StoredTopic { topic, exact_durations, .. }: StoredTopic) -> Result<TopicView, ConnectorError> {
+        Ok(TopicView { schema_deleted: self.schema_deleted(&topic).await?, topic, exact_durations })
     }
 
     async fn set_topic_field(&self, stored: &mut StoredTopic, field: Field, draft: &TopicDraft) -> Result<(), ConnectorError> {
@@ -262,7 +252,7 @@ impl Resources {
     }
 
     /// Lists the topics of a project, `projects/{id}`, by name.
-    pub async fn list_topics(&self, project: &str, page: &PageRequest) -> Result<Page<DescribedTopic>, ConnectorError> {
+    pub async fn list_topics(&self, project: &str, page: &PageRequest) -> Result<Page<TopicView>, ConnectorError> {
         check_project(project)?;
 
         let prefix = format!("{project}/topics/");
@@ -282,7 +272,7 @@ impl Resources {
     }
 
     /// Changes the fields that `mask` names, all or none.
-    pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<DescribedTopic, ConnectorError> {
+    pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, ConnectorError> {
         self.update_topic_at(&draft, mask, None).await
     }
 
@@ -292,7 +282,7 @@ impl Resources {
         draft: &TopicDraft,
         mask: &[String],
         expected: Option<u64>,
-    ) -> Result<DescribedTopic, ConnectorError> {
+    ) -> Result<TopicView, ConnectorError> {
         let updated = self.update_topic_as(draft, mask, expected, true).await?;
         updated.ok_or_else(|| ConnectorError::Internal("a permitted update of a topic was denied".into()))
     }
@@ -304,7 +294,7 @@ impl Resources {
         mask: &[String],
         expected: Option<u64>,
         may_delete: bool,
-    ) -> Result<Option<DescribedTopic>, ConnectorError> {
+    ) -> Result<Option<TopicView>, ConnectorError> {
         let name = TopicName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
         let mut retries = RetryBudget::default();

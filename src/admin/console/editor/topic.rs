@@ -69,7 +69,7 @@ impl Editable for TopicView {
     }
 
     async fn read(connector: &Connector, name: &str) -> Result<Self, Failure> {
-        Ok(connector.resources.get_topic(&TopicName::parse(name)?).await?.view)
+        Ok(connector.resources.get_topic(&TopicName::parse(name)?).await?)
     }
 
     async fn save(context: &Context, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
