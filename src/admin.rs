@@ -19,7 +19,7 @@ use std::sync::{
 };
 
 use opentelemetry_proto::tonic::metrics::v1::Metric;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 pub use self::auth::{Console, ConsoleOptions};
 #[cfg(test)]
@@ -75,8 +75,7 @@ pub struct Admin {
     surveys: Arc<diagnosis::survey::Surveys>,
     /// Whether the node has an admin port, and so needs the monitor's samples.
     is_serving: Mutex<bool>,
-    /// A node never changes this. The lock is for the public `watch_` methods.
-    pub(crate) observed: RwLock<Observed>,
+    pub(crate) observed: Observed,
     /// Empty until the broker has been reached. The admin port serves in the meantime.
     backend: OnceLock<Backend>,
     backups: Arc<metrics::backups::BackupCounts>,
@@ -94,7 +93,7 @@ impl Admin {
             console,
             surveys: Arc::default(),
             is_serving: Mutex::default(),
-            observed: RwLock::new(observed),
+            observed,
             backend: OnceLock::new(),
             backups: Arc::default(),
             trends: Mutex::default(),
@@ -130,7 +129,7 @@ impl Admin {
     }
 
     fn authenticator(&self) -> Option<Arc<Authenticator>> {
-        self.observed.read().authenticator.clone()
+        self.observed.authenticator.clone()
     }
 
     pub(crate) async fn otlp_metrics(&self) -> Vec<Metric> {
@@ -140,7 +139,7 @@ impl Admin {
     }
 
     fn open_connections(&self) -> usize {
-        self.observed.read().connections.as_ref().map_or(0, |connections| connections.load(Ordering::Relaxed))
+        self.observed.connections.as_ref().map_or(0, |connections| connections.load(Ordering::Relaxed))
     }
 }
 

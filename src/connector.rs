@@ -100,7 +100,7 @@ pub struct Connector {
 
 impl Connector {
     /// Reads the cluster secret, creating it in a new store, and starts the background tasks. Must be called on a tokio runtime.
-    pub(crate) async fn start_with(
+    pub(crate) async fn start(
         broker: Arc<dyn Engine>,
         options: ConnectorConfig,
         parts: NodeParts,

@@ -38,7 +38,7 @@ impl Installation {
         }
 
         let calls = Counting::new(rig.broker.clone());
-        let node = Connector::start(calls.clone(), Options::default()).await.unwrap();
+        let node = Connector::start(calls.clone(), Options::default(), Default::default()).await.unwrap();
         // The cleanup at startup reads every subscription.
         sleep(Duration::from_secs(3)).await;
         Self { rig, calls, node }

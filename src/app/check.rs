@@ -50,7 +50,7 @@ fn warn_of_chains(parts: &files::Parts) {
 async fn warn_of_kms_keys(sandbox: &Core) -> Result<(), Error> {
     let mut topics = Pages::new(sandbox.broker.as_ref(), Kind::Topic, "projects/");
     while let Some(found) = topics.next_record().await? {
-        if record::deserialize::<Topic>(&found).is_ok_and(|topic| !topic.kms_key_name.is_empty()) {
+        if record::decode::<Topic>(&found).is_ok_and(|topic| !topic.kms_key_name.is_empty()) {
             eprintln!("landline: warning: {}: kmsKeyName does not encrypt messages; encrypt the broker's storage", found.name);
         }
     }
@@ -79,7 +79,7 @@ fn warn_of_references(undefined: BTreeSet<String>) {
 async fn empty_connector(options: ConnectorConfig, roles: CustomRoles) -> Result<Arc<Connector>, Error> {
     let broker = BrokerAddress::Memory.engine().open(&Default::default()).await?;
     let parts = NodeParts { destinations: Some(Arc::new(AnyDestination)), ..NodeParts::default() };
-    let connector = Connector::start_with(broker, options, parts).await.map_err(start::broker_error)?;
+    let connector = Connector::start(broker, options, parts).await.map_err(start::broker_error)?;
 
     connector.resources.set_custom_roles(roles);
     Ok(connector)

@@ -52,7 +52,7 @@ impl Exporting {
         {
             let pipeline = Arc::new(SpanPipeline::new(collector, options)?);
             spans = Some(pipeline.clone());
-            tracer = Some(Tracer::with_sampler(sampler, &config.api.advertised_endpoint, move |span| pipeline.record(span)));
+            tracer = Some(Tracer::new(sampler, &config.api.advertised_endpoint, move |span| pipeline.record(span)));
         }
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         Ok(Self { options: options.clone(), metrics, counts, tracer, spans, stop, tasks })

@@ -140,7 +140,7 @@ async fn marker(connector: &Connector) -> Result<Bytes, Error> {
     if let Some(record) = connector.engine().get(kind, MARKER).await? {
         return Ok(record.body);
     }
-    let marker = record::serialize(&rand::random::<u64>()).map_err(|error| Error::Preload(MARKER.into(), error.to_string()))?;
+    let marker = record::encode(&rand::random::<u64>()).map_err(|error| Error::Preload(MARKER.into(), error.to_string()))?;
     let change = Change { kind, name: MARKER.into(), expect: Expect::Absent, body: Some(marker.clone()), effect: Effect::None };
     connector.engine().change(change, Default::default()).await?;
     Ok(marker)

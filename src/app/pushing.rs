@@ -36,15 +36,9 @@ impl Pushing {
         let options = Options { private_networks: config.push.allows_private_networks(), ca_file: config.push.ca_file.clone() };
         let stop = CancellationToken::new();
         let proxies = Matcher::builder().all(config.push.proxy.clone()).no(config.push.no_proxy.clone()).build();
-        let pusher = Pusher::with_proxies(
-            connector.clone(),
-            issuer.clone(),
-            &options,
-            config.allows_loopback_push(),
-            proxies,
-            stop.clone(),
-        )
-        .map_err(Error::Push)?;
+        let pusher =
+            Pusher::new(connector.clone(), issuer.clone(), &options, config.allows_loopback_push(), proxies, stop.clone())
+                .map_err(Error::Push)?;
         Ok(Self { issuer, stop, task: crate::util::task::spawn(pusher.run()) })
     }
 

@@ -61,7 +61,7 @@ impl Security {
         self.authenticator.use_keyring(connector.resources.keyring.clone());
         // Before the file is read, so that no later change is missed.
         let watched = Watched::new([self.options.policy_file.clone()]);
-        let guard = Guard::start(&self.options, self.authenticator.clone(), served_projects(&self.options)?, connector.clone());
+        let guard = Guard::new(&self.options, self.authenticator.clone(), served_projects(&self.options)?, connector.clone());
         // Also without authentication, because `setIamPolicy` accepts only the custom roles that the file defines.
         if !self.options.policy_file.as_os_str().is_empty() {
             crate::util::task::spawn(follow_policies(watched, self.options.clone(), guard.clone()));

@@ -73,7 +73,7 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
         destinations: exports.destinations(),
         tracer: context.tracer.clone(),
     };
-    let connector = Connector::start_with(broker.clone(), options, parts).await.map_err(broker_error)?;
+    let connector = Connector::start(broker.clone(), options, parts).await.map_err(broker_error)?;
 
     connector::data_id::maintain(broker.clone(), &connector.supervisor).await;
 

@@ -79,7 +79,7 @@ struct Remembered {
 
 impl Guard {
     /// Must be called on a tokio runtime, where it follows the broker's events.
-    pub(crate) fn start(
+    pub(crate) fn new(
         config: &AuthConfig,
         authenticator: Arc<Authenticator>,
         projects: ProjectPolicies,
@@ -117,7 +117,7 @@ impl Guard {
     pub fn off(connector: Arc<Connector>) -> Result<Arc<Self>, String> {
         let config = AuthConfig::default();
         let authenticator = Arc::new(Authenticator::new(&config, "")?);
-        Ok(Self::start(&config, authenticator, ProjectPolicies::default(), connector))
+        Ok(Self::new(&config, authenticator, ProjectPolicies::default(), connector))
     }
 
     pub fn mode(&self) -> Mode {

@@ -67,7 +67,7 @@ pub(super) async fn remove_unused(broker: &dyn Engine) -> Result<(), ConnectorEr
         while !unused.is_empty()
             && let Some(found) = records.next_record().await?
         {
-            unused.remove(&record::deserialize::<OnTopic>(&found)?.topic);
+            unused.remove(&record::decode::<OnTopic>(&found)?.topic);
         }
     }
 

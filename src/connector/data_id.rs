@@ -15,13 +15,13 @@ use crate::broker::{Engine, EngineError, Kind};
 const RECORD: &str = "data-id";
 
 pub(crate) async fn read(broker: &dyn Engine) -> Result<Option<u64>, ConnectorError> {
-    broker.get(Kind::System, RECORD).await?.as_ref().map(record::deserialize).transpose()
+    broker.get(Kind::System, RECORD).await?.as_ref().map(record::decode).transpose()
 }
 
 /// Replaces the ID with that of an archive, or with a new one if the archive has none.
 pub(crate) async fn restore(broker: &dyn Engine, id: Option<u64>) -> Result<(), ConnectorError> {
     let version = broker.get(Kind::System, RECORD).await?.map_or(ABSENT, |found| found.version);
-    records::write(broker, RECORD, version, record::serialize(&id.unwrap_or_else(rand::random))?).await?;
+    records::write(broker, RECORD, version, record::encode(&id.unwrap_or_else(rand::random))?).await?;
     Ok(())
 }
 
@@ -30,7 +30,7 @@ async fn create_if_absent(broker: &dyn Engine) -> Result<(), ConnectorError> {
         return Ok(());
     }
 
-    match records::write(broker, RECORD, ABSENT, record::serialize(&rand::random::<u64>())?).await {
+    match records::write(broker, RECORD, ABSENT, record::encode(&rand::random::<u64>())?).await {
         Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -8,7 +8,7 @@ mod transforms;
 use std::sync::Arc;
 
 use super::{Connector, Error, NodeParts, Options};
-use crate::broker::{Broker, Engine};
+use crate::broker::Broker;
 
 impl Connector {
     /// Reads the cluster secret, creating it in a new store, and starts the background tasks. Must be called on a tokio runtime.
@@ -16,12 +16,7 @@ impl Connector {
     /// # Errors
     /// [`Error::Unavailable`] when the broker can't be reached, [`Error::Internal`] when its records can't be read.
     pub async fn open(broker: Arc<dyn Broker>, options: Options) -> Result<Arc<Self>, Error> {
-        Self::start(broker.into_private().0, options).await
-    }
-
-    /// Like [`open`](Self::open), on an engine.
-    pub(crate) async fn start(engine: Arc<dyn Engine>, options: Options) -> Result<Arc<Self>, Error> {
-        Self::start_with(engine, options, NodeParts::default()).await
+        Self::start(broker.into_private().0, options, NodeParts::default()).await
     }
 
     /// The effective settings.

@@ -10,7 +10,7 @@ pub(crate) use self::{newer::NewerRecords, unknown_fields::preserve_unknown_fiel
 use super::ConnectorError;
 use crate::broker::Record;
 
-/// Format written by this version. Raise it when older servers must not read a record, and migrate in [`deserialize`].
+/// Format written by this version. Raise it when older servers must not read a record, and migrate in [`decode`].
 const FORMAT: u32 = 1;
 
 #[derive(Serialize)]
@@ -30,7 +30,7 @@ struct Read<T> {
 }
 
 /// Encodes a resource for the store.
-pub(crate) fn serialize<T: Serialize>(resource: &T) -> Result<Bytes, ConnectorError> {
+pub(crate) fn encode<T: Serialize>(resource: &T) -> Result<Bytes, ConnectorError> {
     serde_json::to_vec(&Written { format: FORMAT, resource })
         .map(Bytes::from)
         .map_err(|e| ConnectorError::Internal(format!("a record can't be encoded: {e}")))
@@ -40,7 +40,7 @@ pub(crate) fn serialize<T: Serialize>(resource: &T) -> Result<Bytes, ConnectorEr
 ///
 /// # Errors
 /// [`ConnectorError::Internal`] naming the record when it is damaged or of a newer format.
-pub(crate) fn deserialize<T: DeserializeOwned>(record: &Record) -> Result<T, ConnectorError> {
+pub(crate) fn decode<T: DeserializeOwned>(record: &Record) -> Result<T, ConnectorError> {
     let damaged = |e: serde_json::Error| ConnectorError::Internal(format!("the record {} can't be read: {e}", record.name));
     let Format { format } = serde_json::from_slice(&record.body).map_err(damaged)?;
     if format > FORMAT {
@@ -60,14 +60,14 @@ mod tests {
 
     #[test]
     fn a_record_is_read_as_it_was_written() {
-        let written = serialize(&vec![1, 2, 3]).unwrap();
-        let read: Vec<u32> = deserialize(&Record { name: "n".into(), version: 1, body: written }).unwrap();
+        let written = encode(&vec![1, 2, 3]).unwrap();
+        let read: Vec<u32> = decode(&Record { name: "n".into(), version: 1, body: written }).unwrap();
         assert_eq!(read, [1, 2, 3]);
     }
 
     #[test]
     fn a_newer_format_is_refused_by_name_even_if_its_content_has_another_shape() {
-        let Err(ConnectorError::Internal(text)) = deserialize::<u32>(&record(r#"{"format":2,"thing":{}}"#)) else {
+        let Err(ConnectorError::Internal(text)) = decode::<u32>(&record(r#"{"format":2,"thing":{}}"#)) else {
             panic!("not refused")
         };
         assert!(text.starts_with("unsupported version: record projects/p/topics/t1 has format 2"), "{text}");
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn a_damaged_record_is_refused_by_name() {
         for body in ["", "{", "[]", r#"{"format":1}"#, r#"{"format":1,"resource":"x"}"#] {
-            let Err(ConnectorError::Internal(text)) = deserialize::<u32>(&record(body)) else { panic!("not refused: {body}") };
+            let Err(ConnectorError::Internal(text)) = decode::<u32>(&record(body)) else { panic!("not refused: {body}") };
             assert!(text.contains("projects/p/topics/t1"), "{text}");
         }
     }

@@ -63,7 +63,7 @@ impl Rig {
         let broker = Embedded::memory_with_clock(Clock::Manual(clock.clone()));
         let mut options = ConnectorConfig { node_id: "n1".into(), ..ConnectorConfig::default() };
         adjust(&mut options);
-        let connector = Connector::start_with(broker.clone(), options, parts).await.unwrap();
+        let connector = Connector::start(broker.clone(), options, parts).await.unwrap();
         let rig = Self { connector, broker, clock };
         rig.topic("topic").await;
         rig
@@ -73,7 +73,7 @@ impl Rig {
     pub async fn node(&self, node_id: &str, adjust: impl FnOnce(&mut ConnectorConfig)) -> Arc<Connector> {
         let mut options = ConnectorConfig { node_id: node_id.into(), ..ConnectorConfig::default() };
         adjust(&mut options);
-        Connector::start_with(self.broker.clone(), options, NodeParts::default()).await.unwrap()
+        Connector::start(self.broker.clone(), options, NodeParts::default()).await.unwrap()
     }
 
     pub async fn topic(&self, id: &str) -> TopicName {
@@ -89,7 +89,7 @@ impl Rig {
             message_transforms: Vec::new(),
         };
         let config = TopicConfig { topic: topic_ref(&name, topic.incarnation), retention_ms: None };
-        self.change(Kind::Topic, name.as_str(), Some(record::serialize(&topic).unwrap()), Effect::OpenTopic(config)).await;
+        self.change(Kind::Topic, name.as_str(), Some(record::encode(&topic).unwrap()), Effect::OpenTopic(config)).await;
         name
     }
 
@@ -125,7 +125,7 @@ impl Rig {
             retention_ms: subscription.message_retention_ms,
             retain_acked: subscription.retain_acked_messages,
         };
-        let body = record::serialize(subscription).unwrap();
+        let body = record::encode(subscription).unwrap();
         self.change(Kind::Subscription, subscription.name.as_str(), Some(body), Effect::OpenQueue(config)).await;
     }
 

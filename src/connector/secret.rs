@@ -47,7 +47,7 @@ impl Secret {
             return Self::read(&found);
         }
 
-        match records::write(broker, RECORD, ABSENT, record::serialize(&self.to_base64())?).await {
+        match records::write(broker, RECORD, ABSENT, record::encode(&self.to_base64())?).await {
             Ok(_) => Ok(self.clone()),
             Err(EngineError::Conflict(_)) => match broker.get(Kind::System, RECORD).await? {
                 Some(found) => Self::read(&found),
@@ -59,7 +59,7 @@ impl Secret {
 
     fn read(found: &Record) -> Result<Self, ConnectorError> {
         check_restored(found)?;
-        Self::from_base64(&record::deserialize::<String>(found)?)
+        Self::from_base64(&record::decode::<String>(found)?)
     }
 
     fn to_base64(&self) -> String {

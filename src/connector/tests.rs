@@ -46,13 +46,13 @@ impl Rig {
     async fn new() -> Self {
         let clock = Arc::new(AtomicU64::new(START_MS));
         let broker = Embedded::memory_with_clock(Clock::Manual(clock.clone()));
-        let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
+        let connector = Connector::start(broker.clone(), Options::default(), Default::default()).await.unwrap();
         Self { connector, broker, clock }
     }
 
     /// Another node on the same store.
     async fn second_node(&self) -> Arc<Connector> {
-        Connector::start(self.broker.clone(), Options::default()).await.unwrap()
+        Connector::start(self.broker.clone(), Options::default(), Default::default()).await.unwrap()
     }
 
     fn advance_ms(&self, ms: u64) {
@@ -132,12 +132,12 @@ fn page(size: i32, token: &str) -> PageRequest {
 #[tokio::test]
 async fn nodes_that_start_together_agree_on_the_secret() {
     let broker: Arc<dyn Engine> = Embedded::memory();
-    let open = || Connector::start(broker.clone(), Options::default());
+    let open = || Connector::start(broker.clone(), Options::default(), Default::default());
     let (a, b, c) = tokio::join!(open(), open(), open());
     let secret = a.unwrap().resources.keyring.current().clone();
     assert_eq!(b.unwrap().resources.keyring.current(), &secret);
     assert_eq!(c.unwrap().resources.keyring.current(), &secret);
-    let other = Connector::start(Embedded::memory(), Options::default()).await.unwrap();
+    let other = Connector::start(Embedded::memory(), Options::default(), Default::default()).await.unwrap();
     assert_ne!(other.resources.keyring.current(), &secret);
 }
 

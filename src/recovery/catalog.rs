@@ -54,13 +54,13 @@ impl Catalog {
     pub fn add(&mut self, kind: Kind, stored: Record) -> Result<(), Error> {
         match kind {
             Kind::Topic => {
-                let topic: Topic = record::deserialize(&stored)?;
+                let topic: Topic = record::decode(&stored)?;
                 let group = self.group(&topic.name, topic.incarnation);
                 group.topic = Some((topic, stored));
             }
             Kind::Subscription => {
-                let subscription: Subscription = record::deserialize(&stored)?;
-                let config = queue_config(&record::deserialize(&stored)?);
+                let subscription: Subscription = record::decode(&stored)?;
+                let config = queue_config(&record::decode(&stored)?);
                 let group = self.group(&subscription.topic, subscription.topic_incarnation);
                 let filter =
                     compile_filter(&subscription)?.map(|filter| -> Filter { Arc::new(move |message| filter.matches(message)) });
@@ -68,7 +68,7 @@ impl Catalog {
                 group.subscriptions.push((subscription, stored));
             }
             Kind::Snapshot => {
-                let snapshot: Snapshot = record::deserialize(&stored)?;
+                let snapshot: Snapshot = record::decode(&stored)?;
                 let group = self.group(&snapshot.topic, snapshot.topic_incarnation);
                 group.scope.snapshots.push(snapshot.incarnation);
                 group.snapshots.push((snapshot, stored));

@@ -153,7 +153,7 @@ impl Source {
 
     /// Edits the JSON directly, to preserve fields that this release does not know.
     fn renumber(&mut self, kind: Kind, stored: Record) -> Result<Record, Error> {
-        record::deserialize::<IgnoredAny>(&stored)?;
+        record::decode::<IgnoredAny>(&stored)?;
         if matches!(kind, Kind::Schema | Kind::System) {
             return Ok(stored);
         }
@@ -171,7 +171,7 @@ impl Source {
 
     /// Pauses a subscription if it pushes or exports.
     fn pause(&mut self, subscription: &mut Record) -> Result<(), Error> {
-        if !record::deserialize::<Stored>(subscription)?.is_sending() {
+        if !record::decode::<Stored>(subscription)?.is_sending() {
             return Ok(());
         }
 

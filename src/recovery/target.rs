@@ -35,7 +35,7 @@ async fn require_stopped_nodes(broker: &dyn Engine) -> Result<(), Error> {
 async fn require_empty(broker: &dyn Engine) -> Result<(), Error> {
     let mut ignored = Vec::new();
     if let Some(first) = broker.list(Kind::Subscription, "", "", 1).await?.pop()
-        && let Ok(Subscription { name, topic, .. }) = record::deserialize(&first)
+        && let Ok(Subscription { name, topic, .. }) = record::decode(&first)
         && name.id() == crate::audit::SUBSCRIPTION_ID
     {
         ignored = vec![name.to_string(), topic.to_string()];
@@ -151,7 +151,7 @@ impl<'b> Target<'b> {
         self.check_claim().await?;
         let (retention_ms, body) = match &group.topic {
             Some((topic, record)) => (topic.message_retention_ms, record.body.clone()),
-            None => (None, record::serialize(&json!({"name": group.name, "incarnation": group.scope.topic.incarnation}))?),
+            None => (None, record::encode(&json!({"name": group.name, "incarnation": group.scope.topic.incarnation}))?),
         };
         let effect = Effect::OpenTopic(TopicConfig { topic: group.scope.topic.clone(), retention_ms });
         let topic = self.create(Kind::Topic, &Record { name: group.name.to_string(), version: 0, body }, effect).await?;
@@ -165,7 +165,7 @@ impl<'b> Target<'b> {
                 name: name.clone(),
                 expect: Expect::Absent,
                 body: Some(body.clone()),
-                effect: Effect::OpenQueue(group.extend_retention(queue_config(&record::deserialize(stored)?))),
+                effect: Effect::OpenQueue(group.extend_retention(queue_config(&record::decode(stored)?))),
             };
             let version = self.broker.change(creation, placement.into()).await?;
             if subscription.detached {
@@ -180,7 +180,7 @@ impl<'b> Target<'b> {
     async fn create_snapshots(&self, group: &Group) -> Result<(), Error> {
         let incarnation = rand::random::<u64>().max(1);
         let name = format!("projects/{}/subscriptions/restore-{incarnation:x}", group.name.project());
-        let body = record::serialize(&json!({
+        let body = record::encode(&json!({
             "name": name,
             "incarnation": incarnation,
             "topic": group.name,
@@ -190,7 +190,7 @@ impl<'b> Target<'b> {
             "expiration_policy": ExpirationPolicy::Never,
         }))?;
         let temporary = Record { name, version: 0, body };
-        let config = queue_config(&record::deserialize(&temporary)?);
+        let config = queue_config(&record::decode(&temporary)?);
         let temporary = self.create(Kind::Subscription, &temporary, Effect::OpenQueue(config.clone())).await?;
         for (snapshot, record) in &group.snapshots {
             let effect = Effect::TakeSnapshot { snapshot: snapshot.incarnation, queue: config.queue.clone() };

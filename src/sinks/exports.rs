@@ -202,7 +202,7 @@ impl Role for Workers {
 
     async fn select(&self, connector: &Connector, _: Kind, records: Vec<Record>) -> Vec<String> {
         let is_exported = |stored: Stored| !stored.export.is_none() && sink::serves(connector.config(), &stored.subscription);
-        records.into_iter().filter(|found| record::deserialize(found).is_ok_and(is_exported)).map(|found| found.name).collect()
+        records.into_iter().filter(|found| record::decode(found).is_ok_and(is_exported)).map(|found| found.name).collect()
     }
 
     #[tracing::instrument(name = "export", skip_all, fields(subscription = %name))]

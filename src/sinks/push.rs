@@ -57,7 +57,7 @@ impl Pusher {
     ///
     /// # Errors
     /// What keeps the HTTP client from being set up: no trusted certificates, or a file of them that can't be read.
-    pub(crate) fn with_proxies(
+    pub(crate) fn new(
         connector: Arc<Connector>,
         issuer: Arc<Issuer>,
         options: &Options,
@@ -93,7 +93,7 @@ impl Role for Workers {
     const PLACEMENT: Placement = Placement::OneNode;
 
     async fn select(&self, _: &Connector, _: Kind, records: Vec<Record>) -> Vec<String> {
-        let is_pushed = |found: &Record| record::deserialize(found).is_ok_and(|found| delivery::is_pushed(&found));
+        let is_pushed = |found: &Record| record::decode(found).is_ok_and(|found| delivery::is_pushed(&found));
         records.into_iter().filter(is_pushed).map(|found| found.name).collect()
     }
 

@@ -124,7 +124,7 @@ fn hash(ack_id: &str) -> u64 {
 
 impl Tracer {
     /// `server` is the `host:port` that clients connect to, or empty. `record` receives the finished spans.
-    pub(crate) fn with_sampler(
+    pub(crate) fn new(
         sampler: Box<dyn ShouldSample>,
         server: &str,
         record: impl Fn(SpanData) + Send + Sync + 'static,
@@ -341,7 +341,7 @@ mod tests {
     fn tracer(ratio: f64) -> (Arc<Tracer>, Arc<Mutex<Vec<SpanData>>>) {
         let spans = Arc::<Mutex<Vec<SpanData>>>::default();
         let recorded = spans.clone();
-        (Tracer::with_sampler(ratio_sampler(ratio), "", move |span| recorded.lock().push(span)), spans)
+        (Tracer::new(ratio_sampler(ratio), "", move |span| recorded.lock().push(span)), spans)
     }
 
     #[test]

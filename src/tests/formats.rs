@@ -83,7 +83,7 @@ async fn open(directory: &Path, redis_url: Option<&str>) -> Store<InProcess> {
                 Embedded::start_on(&Volume::os(), options, Clock::Manual(clock)).unwrap()
             }
         };
-        let connector = Connector::start(broker, Default::default()).await.unwrap();
+        let connector = Connector::start(broker, Default::default(), Default::default()).await.unwrap();
 
         let gate = grpc::Gate::new(Guard::off(connector.clone()).unwrap());
         let routes = Routes::new(grpc::publisher(connector.clone(), gate.clone()))
@@ -310,7 +310,7 @@ async fn records_are_written_as_they_were_recorded() {
         let records = store.server.broker().list(kind, "", "", 100).await.unwrap();
         assert!(!records.is_empty());
         for stored in records {
-            let written = record::serialize(&record::deserialize::<T>(&stored).unwrap()).unwrap();
+            let written = record::encode(&record::decode::<T>(&stored).unwrap()).unwrap();
             let [written, mut recorded] = [written, stored.body].map(|json| serde_json::from_slice::<Value>(&json).unwrap());
             // The public type lacks this field. `snapshot-sources.json` is its fixture.
             recorded["resource"].as_object_mut().unwrap().remove("sources");
@@ -385,7 +385,7 @@ async fn changes_in_a_redis_dump_can_be_undone() {
 async fn record_fixture_freezes_its_store() {
     let broker = Embedded::open(Path::new(&std::env::var("FREEZE_DIRECTORY").unwrap()), Durability::Fsync).unwrap();
     let failing = broker.get(Kind::Subscription, "projects/shop/subscriptions/failing").await.unwrap().unwrap();
-    let (queue, session) = (queue_ref(&record::deserialize(&failing).unwrap()), Session::new(1));
+    let (queue, session) = (queue_ref(&record::decode(&failing).unwrap()), Session::new(1));
     for _ in 0..5 {
         for leased in broker.leased(lease_request(&queue, &session, 2)).await.unwrap() {
             let nack = DeadlineChange { token: leased.token, deadline_ms: 0, backoff: Backoff::None, max_life_ms: 0 };
@@ -398,9 +398,9 @@ async fn record_fixture_freezes_its_store() {
         [(Kind::Topic, "message_retention_ms"), (Kind::Subscription, "message_retention_ms"), (Kind::Snapshot, "expire_time_ms")]
     {
         for found in broker.list(kind, "", "", 100).await.unwrap() {
-            let mut resource: Value = record::deserialize(&found).unwrap();
+            let mut resource: Value = record::decode(&found).unwrap();
             resource[field] = resource[field].as_u64().map(|ms| ms + 36_500 * 86_400_000).into();
-            let (expect, body) = (Expect::Version(found.version), record::serialize(&resource).ok());
+            let (expect, body) = (Expect::Version(found.version), record::encode(&resource).ok());
             broker
                 .change(Change { kind, name: found.name, expect, body, effect: Effect::None }, Default::default())
                 .await

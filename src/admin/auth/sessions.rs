@@ -172,7 +172,7 @@ impl Sessions {
         let mut own = Vec::new();
         let mut records = Pages::new(broker, Kind::System, PREFIX);
         while let Some(found) = records.next_record().await? {
-            let Ok(session) = record::deserialize::<Session>(&found) else { continue };
+            let Ok(session) = record::decode::<Session>(&found) else { continue };
             if session.expires_ms <= broker.now_ms() {
                 records::delete(broker, &found.name, found.version).await;
             } else if session.members.first() == subject {
@@ -195,13 +195,13 @@ impl Sessions {
 
     /// The sessions of another issuer are not valid.
     fn decode(&self, found: &Record) -> Result<Option<Session>, ConnectorError> {
-        let session: Session = record::deserialize(found)?;
+        let session: Session = record::decode(found)?;
         Ok((session.issuer == self.sign_on.settings.issuer).then_some(session))
     }
 
     /// Returns false if another request has changed the record.
     async fn write(&self, id: &str, version: u64, session: &Session) -> Result<bool, ConnectorError> {
-        let body = record::serialize(session)?;
+        let body = record::encode(session)?;
         match records::write(self.broker.as_ref(), &format!("{PREFIX}{id}"), version, body).await {
             Ok(_) => Ok(true),
             Err(EngineError::Conflict(_) | EngineError::Gone) => Ok(false),
@@ -289,7 +289,7 @@ mod tests {
         let expires_ms = sessions.broker.now_ms() + LIFETIME_MS;
         let stored = json!({"issuer": "a", "members": ["ann"], "csrf": "c", "expires_ms": expires_ms, "notice": null});
         let name = format!("{PREFIX}{}", id_of("cookie"));
-        records::write(sessions.broker.as_ref(), &name, records::ABSENT, record::serialize(&stored).unwrap()).await.unwrap();
+        records::write(sessions.broker.as_ref(), &name, records::ABSENT, record::encode(&stored).unwrap()).await.unwrap();
 
         assert_eq!(state(&sessions, "cookie").await, "valid");
         rig.pass(Duration::from_millis(MAX_INTERVAL_MS));

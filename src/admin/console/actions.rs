@@ -122,7 +122,7 @@ pub async fn identify(context: &Context, name: &str) -> Result<(u64, String), Fa
         let text = format!("The {} {name} does not exist. Someone may have deleted it.", collection.trim_end_matches('s'));
         Failure::new(StatusCode::NOT_FOUND, text)
     })?;
-    Ok((found.version, record::deserialize::<Identity>(&found)?.incarnation.to_string()))
+    Ok((found.version, record::decode::<Identity>(&found)?.incarnation.to_string()))
 }
 
 /// Runs `change`, unless the page of its form is out of date. If the form is rejected, shows it again to a browser.

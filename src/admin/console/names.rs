@@ -142,7 +142,7 @@ pub async fn find<T: DeserializeOwned>(
         let records = connector.engine().list(kind, prefix, &after, batch).await?;
         for (at, found) in records.iter().enumerate() {
             if wanted(&found.name) {
-                items.push(record::deserialize(found)?);
+                items.push(record::decode(found)?);
             }
             after.clone_from(&found.name);
             looked_at += 1;

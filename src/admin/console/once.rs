@@ -141,7 +141,7 @@ fn record_name(path: &str, request: &Request) -> String {
 async fn claim(broker: &dyn Engine, name: &str) -> Result<Claim, ConnectorError> {
     loop {
         if let Some(found) = broker.get(Kind::System, name).await? {
-            let Submission { started_ms, outcome } = record::deserialize(&found)?;
+            let Submission { started_ms, outcome } = record::decode(&found)?;
             if !matches!(outcome, Outcome::Running) || broker.now_ms() >= started_ms + MAX_WAIT_MS {
                 return Ok(Claim::Repeated(outcome));
             }
@@ -159,7 +159,7 @@ async fn claim(broker: &dyn Engine, name: &str) -> Result<Claim, ConnectorError>
 }
 
 async fn write(broker: &dyn Engine, name: &str, version: u64, submission: &Submission) -> Result<u64, ConnectorError> {
-    Ok(records::write(broker, name, version, record::serialize(submission)?).await?)
+    Ok(records::write(broker, name, version, record::encode(submission)?).await?)
 }
 
 /// `None` if the request has changed nothing.
@@ -206,7 +206,7 @@ async fn offer_again(context: &Context, mut parts: Parts, problem: Problem) -> R
 /// Deletes expired records among those that follow `name`. Names are random, so every record has its turn.
 async fn sweep(broker: &dyn Engine, name: &str) -> Result<(), EngineError> {
     for found in broker.list(Kind::System, PREFIX, name, SWEPT_RECORDS).await? {
-        if record::deserialize::<Submission>(&found).is_ok_and(|old| old.started_ms + LIFETIME_MS <= broker.now_ms()) {
+        if record::decode::<Submission>(&found).is_ok_and(|old| old.started_ms + LIFETIME_MS <= broker.now_ms()) {
             records::delete(broker, &found.name, found.version).await;
         }
     }

@@ -90,7 +90,7 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
     let name = SchemaName::new(&project, &id)?;
     let found =
         context.connector.engine().get(Kind::Schema, name.as_str()).await.map_err(crate::connector::ConnectorError::from)?;
-    let schema: Schema = record::deserialize(&found.ok_or_else(Failure::nothing)?)?;
+    let schema: Schema = record::decode(&found.ok_or_else(Failure::nothing)?)?;
     let wanted = context.request.query.get("revision");
     let shown = schema.revisions.iter().rev().find(|revision| wanted.is_none_or(|id| *id == revision.id));
     let shown = shown.ok_or_else(Failure::nothing)?;

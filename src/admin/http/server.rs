@@ -82,7 +82,7 @@ impl Admin {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            let tls = self.observed.read().tls.admin.clone();
+            let tls = self.observed.tls.admin.clone();
             let connection = serve_connection(stream, peer.ip().to_canonical(), is_on_console_address, tls, router.clone());
             crate::util::task::spawn(async move {
                 if let Err(error) = connection.await {

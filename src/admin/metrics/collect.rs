@@ -79,7 +79,7 @@ impl Admin {
             }
         }
         self.requests(text);
-        let pools = self.observed.read().pools.clone();
+        let pools = self.observed.pools.clone();
         super::pools::collect(text, &pools.unwrap_or_default());
         self.exports(text);
         self.certificates(text);
@@ -149,7 +149,7 @@ impl Admin {
     }
 
     fn certificates(&self, text: &mut dyn Sink) {
-        let tls = self.observed.read().tls.clone();
+        let tls = &self.observed.tls;
 
         head(text, &families::CERTIFICATE_EXPIRY);
         for (listener, acceptor) in tls.iter() {
@@ -168,7 +168,7 @@ impl Admin {
 
     /// What became of telemetry sent by OTLP.
     fn exports(&self, text: &mut dyn Sink) {
-        let exports = self.observed.read().exports.clone();
+        let exports = self.observed.exports.clone();
 
         head(text, &families::SPANS);
         if let Some(counts) = &exports {

@@ -98,7 +98,7 @@ pub(super) struct Stored {
 impl Stored {
     pub async fn read(broker: &dyn Engine) -> Result<Self, Error> {
         Ok(match broker.get(Kind::System, RECORD).await? {
-            Some(found) => Self { progress: record::deserialize(&found).map_err(broker_error)?, version: found.version },
+            Some(found) => Self { progress: record::decode(&found).map_err(broker_error)?, version: found.version },
             None => Self { progress: Progress::default(), version: ABSENT },
         })
     }
@@ -107,7 +107,7 @@ impl Stored {
     pub async fn replace(&mut self, broker: &dyn Engine, progress: &Progress) -> Result<(), Error> {
         if *progress != self.progress {
             let is_empty = *progress == Progress::default();
-            let body = (!is_empty).then(|| record::serialize(progress)).transpose().map_err(broker_error)?;
+            let body = (!is_empty).then(|| record::encode(progress)).transpose().map_err(broker_error)?;
             let version = broker.change(records::change(RECORD, self.version, body), Default::default()).await?;
 
             self.version = if is_empty { ABSENT } else { version };
@@ -126,7 +126,7 @@ mod tests {
     fn the_record_matches_its_fixture() {
         let body = fs::read_to_string("tests/formats/preload-progress.json").unwrap();
         let stored = Record { name: RECORD.into(), version: 1, body: body.clone().into() };
-        let progress: Progress = record::deserialize(&stored).unwrap();
-        assert_eq!(record::serialize(&progress).unwrap(), body.trim_end());
+        let progress: Progress = record::decode(&stored).unwrap();
+        assert_eq!(record::encode(&progress).unwrap(), body.trim_end());
     }
 }

@@ -63,7 +63,7 @@ fn row(label: &str, value: impl std::fmt::Display) -> String {
 async fn from_broker(broker: &dyn Engine, name: &str) -> Result<String, EngineError> {
     let found = broker.get(Kind::Subscription, name).await?.ok_or(EngineError::Gone)?;
     let subscription: Subscription =
-        record::deserialize(&found).map_err(|error| EngineError::Corrupt(error.internal().unwrap_or_default().to_owned()))?;
+        record::decode(&found).map_err(|error| EngineError::Corrupt(error.internal().unwrap_or_default().to_owned()))?;
     let queue = queue_ref(&subscription);
     let (stats, now_ms) = (broker.stats(&queue).await?, broker.now_ms());
     let oldest = stats.oldest_unacked_ms.map(|ms| format!("published {} s ago", now_ms.saturating_sub(ms) / 1000));

@@ -181,7 +181,7 @@ impl Pulse {
         let version = found.as_ref().map_or(ABSENT, |found| found.version);
         if let Some(found) = found.filter(|_| version != self.version) {
             // A corrupt record is replaced.
-            let stored: Stored = record::deserialize(&found).unwrap_or_default();
+            let stored: Stored = record::decode(&found).unwrap_or_default();
             self.stored = Stored { served_ms: stored.served_ms.max(self.stored.served_ms), ..stored };
         }
         self.version = version;
@@ -203,7 +203,7 @@ impl Pulse {
             return Err(EngineError::Unavailable("a shard is unreachable".into()));
         }
 
-        let body = record::serialize(&next).map_err(|error| EngineError::Unavailable(error.to_string()))?;
+        let body = record::encode(&next).map_err(|error| EngineError::Unavailable(error.to_string()))?;
         match records::write(self.broker.as_ref(), RECORD, self.version, body).await {
             Ok(version) => self.version = version,
             // A full broker still takes extensions.

@@ -96,7 +96,7 @@ impl Stranding {
 
         let mut stranded_ms = self.broker.now_ms();
         if let Ok(Some(found)) = self.broker.get(Kind::System, CLEAN_STOP).await {
-            stranded_ms = record::deserialize(&found).map_or(stranded_ms, |stop: CleanStop| stop.stranded_ms);
+            stranded_ms = record::decode(&found).map_or(stranded_ms, |stop: CleanStop| stop.stranded_ms);
             records::delete(self.broker.as_ref(), CLEAN_STOP, found.version).await;
         } else if self.broker.holds_at_least(Kind::Subscription, "projects/", 1).await == Ok(false) {
             stranded_ms = 0;
@@ -106,7 +106,7 @@ impl Stranding {
 
     /// Call on a single node, once its streams have ended.
     pub async fn note_clean_stop(&self) -> Result<(), ConnectorError> {
-        let body = record::serialize(&CleanStop { stranded_ms: self.last_ms() })?;
+        let body = record::encode(&CleanStop { stranded_ms: self.last_ms() })?;
         match records::write(self.broker.as_ref(), CLEAN_STOP, ABSENT, body).await {
             Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
             Err(error) => Err(error.into()),
@@ -128,6 +128,6 @@ mod tests {
     #[test]
     fn the_record_of_a_clean_stop_matches_its_fixture() {
         let fixture = std::fs::read_to_string("tests/formats/clean-stop.json").unwrap();
-        assert_eq!(record::serialize(&CleanStop { stranded_ms: 1_700_000_000_000 }).unwrap(), fixture.trim_end());
+        assert_eq!(record::encode(&CleanStop { stranded_ms: 1_700_000_000_000 }).unwrap(), fixture.trim_end());
     }
 }

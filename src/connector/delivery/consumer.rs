@@ -370,7 +370,7 @@ impl Consumer {
         }
 
         if role.delivers() {
-            delivery.screen(entry, batch).await?;
+            delivery.screen(entry, batch).await;
         }
         Ok(deferred)
     }

@@ -77,8 +77,8 @@ impl Role for Forwarder {
 
     async fn select(&self, delivery: &Delivery, _: Kind, records: Vec<Record>) -> Vec<String> {
         let decode = |found: &Record| {
-            let decoded = record::deserialize::<Subscription>(found)
-                .inspect_err(|e| tracing::error!("{}", e.internal().unwrap_or_default()));
+            let decoded =
+                record::decode::<Subscription>(found).inspect_err(|e| tracing::error!("{}", e.internal().unwrap_or_default()));
             decoded
                 .ok()
                 .filter(|found| found.dead_letter_policy.is_some())

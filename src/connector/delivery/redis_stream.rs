@@ -46,8 +46,8 @@ impl Role for Bridge {
 
     async fn select(&self, delivery: &Delivery, kind: Kind, records: Vec<Record>) -> Vec<String> {
         let is_bridged = |found: &Record| match kind {
-            Kind::Topic => record::deserialize::<Topic>(found).is_ok_and(|topic| is_labelled(&topic.labels)),
-            _ => record::deserialize(found).is_ok_and(|subscription| delivery.options.is_bridged(&subscription)),
+            Kind::Topic => record::decode::<Topic>(found).is_ok_and(|topic| is_labelled(&topic.labels)),
+            _ => record::decode(found).is_ok_and(|subscription| delivery.options.is_bridged(&subscription)),
         };
         records.into_iter().filter(is_bridged).map(|found| found.name).collect()
     }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     broker::{Backoff, EngineError, Leased},
-    connector::{ConnectorError, SubscriptionEntry, transforms::Transformed},
+    connector::{SubscriptionEntry, transforms::Transformed},
     model::{EncodedMessage, meter::add},
 };
 
@@ -21,7 +21,7 @@ const MAX_BACKOFF_MS: u64 = 10_000;
 
 impl Delivery {
     /// Acknowledges messages that the filter excludes or that are for other subscriptions, and transforms the rest.
-    pub(super) async fn screen(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch) -> Result<(), ConnectorError> {
+    pub(super) async fn screen(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch) {
         let count = batch.messages.len();
         let matches = |leased: &Leased| entry.accepts_stored(&leased.message);
         if !batch.messages.iter().all(matches) {
@@ -29,20 +29,19 @@ impl Delivery {
             batch.decide(verdicts).write().await;
         }
         if !entry.transforms.is_empty() && !batch.is_empty() {
-            let verdicts = Box::pin(self.transform(entry, &mut batch.messages)).await?;
+            let verdicts = Box::pin(self.transform(entry, &mut batch.messages)).await;
             batch.decide(verdicts).write().await;
         }
         if batch.messages.len() < count {
             self.observer.traffic.mark_changed(entry.queue.incarnation);
         }
-        Ok(())
     }
 
     /// Replaces messages with the results of the subscription's transforms. A dropped message is acknowledged and a failed one is
     /// nacked. Later messages with a failed one's ordering key are released, and so are those that got no turn in time.
-    async fn transform(&self, entry: &SubscriptionEntry, messages: &mut [Leased]) -> Result<Vec<Verdict>, ConnectorError> {
+    async fn transform(&self, entry: &SubscriptionEntry, messages: &mut [Leased]) -> Vec<Verdict> {
         let name = entry.subscription.name.as_str();
-        let results = self.transforms.run_on_leased(name, &entry.transforms, messages).await?;
+        let results = self.transforms.run_on_leased(name, &entry.transforms, messages).await;
         let mut failed_keys = HashSet::new();
         let verdict = |(leased, result): (&mut Leased, Transformed)| {
             let key = if entry.subscription.enable_message_ordering { key_of(&leased.message) } else { 0 };
@@ -66,7 +65,7 @@ impl Delivery {
                 }
             }
         };
-        Ok(messages.iter_mut().zip(results).map(verdict).collect())
+        messages.iter_mut().zip(results).map(verdict).collect()
     }
 }
 

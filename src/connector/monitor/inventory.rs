@@ -192,7 +192,7 @@ impl Resources {
         self.generation += 1;
         if kind == Kind::Topic {
             self.topics.remove(name);
-            let Some(Ok(mut settings)) = found.map(record::deserialize::<StoredTopic>) else { return };
+            let Some(Ok(mut settings)) = found.map(record::decode::<StoredTopic>) else { return };
             let has_transforms = has_transforms(&settings.topic);
             settings.topic.message_transforms = Vec::new();
 
@@ -211,7 +211,7 @@ impl Resources {
         } else {
             let record_version = found.map_or(0, |found| found.version);
             let known = self.subscriptions.remove(name);
-            let Some(Ok(stored)) = found.map(record::deserialize::<Stored>) else { return };
+            let Some(Ok(stored)) = found.map(record::decode::<Stored>) else { return };
             let mut item = Item { record_version, ..Item::new(&stored) };
             if let Some(known) = known.filter(|known| known.summary.queue == item.summary.queue) {
                 let changed_at = if known.record_version == record_version { known.changed_at } else { Some(Instant::now()) };

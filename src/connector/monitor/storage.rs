@@ -261,7 +261,7 @@ pub(super) async fn read_snapshots(broker: &dyn Engine) -> Result<(Vec<Snapshot>
             // The messages of a running undo count as backlog instead.
             changes.extend(RecordedChange::decode(&found).ok().filter(|change| change.takes_space() && !change.is_restoring()));
         } else {
-            snapshots.extend(record::deserialize::<Snapshot>(&found).ok());
+            snapshots.extend(record::decode::<Snapshot>(&found).ok());
         }
     }
     Ok((snapshots, changes))

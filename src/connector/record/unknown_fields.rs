@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::{deserialize, serialize};
+use super::{decode, encode};
 use crate::broker::{Change, Engine, EngineError, Expect, Record};
 
 /// Fields of earlier releases that are read, but never written.
@@ -28,7 +28,7 @@ pub(crate) async fn preserve_unknown_fields<T: Serialize + DeserializeOwned>(
 /// `None` if there is nothing to add.
 fn merge<T: Serialize + DeserializeOwned>(stored: &Record, update: &[u8]) -> Option<Bytes> {
     // Unknown fields are those that do not survive decoding and encoding.
-    let known = serialize(&deserialize::<T>(stored).ok()?).ok().filter(|known| *known != stored.body)?;
+    let known = encode(&decode::<T>(stored).ok()?).ok().filter(|known| *known != stored.body)?;
     let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).ok();
     let mut update = parse(update)?;
     copy_unknown(&parse(&stored.body)?, &parse(&known)?, &mut update);

@@ -27,9 +27,9 @@ impl Archived {
     /// `None` for a record of another kind.
     pub fn decode(kind: Kind, stored: &Record) -> Result<Option<Self>, ConnectorError> {
         Ok(match kind {
-            Kind::Schema => Some(Self::Schema(record::deserialize(stored)?)),
-            Kind::Topic => Some(Self::Topic(record::deserialize(stored)?)),
-            Kind::Subscription => Some(Self::Subscription(record::deserialize(stored)?)),
+            Kind::Schema => Some(Self::Schema(record::decode(stored)?)),
+            Kind::Topic => Some(Self::Topic(record::decode(stored)?)),
+            Kind::Subscription => Some(Self::Subscription(record::decode(stored)?)),
             Kind::Snapshot | Kind::Policy | Kind::System => None,
         })
     }
@@ -131,14 +131,14 @@ impl Resources {
     /// Gives a resource its identity in this deployment. A schema keeps its own, so that the topics that used it work again.
     async fn creation_of(&self, resource: &mut Archived, former: Option<u64>) -> Result<(Change, Placement), ConnectorError> {
         let (body, effect, placement) = match resource {
-            Archived::Schema(schema) => (record::serialize(schema)?, Effect::None, Placement::default()),
+            Archived::Schema(schema) => (record::encode(schema)?, Effect::None, Placement::default()),
             Archived::Topic(stored) => {
                 stored.topic.incarnation = former.unwrap_or_else(new_incarnation);
                 stored.topic.schema_settings = self.rebind_schema(&stored.topic).await?;
                 stored.restart_expiry(self.broker.now_ms());
 
                 let placement = if former.is_some() { Placement::Former } else { Placement::default() };
-                (record::serialize(stored)?, Effect::OpenTopic(topics::config(&stored.topic)), placement)
+                (record::encode(stored)?, Effect::OpenTopic(topics::config(&stored.topic)), placement)
             }
             Archived::Subscription(stored) => {
                 let (topic, _) = self.read_topic(&stored.subscription.topic).await?;
@@ -152,7 +152,7 @@ impl Resources {
                 stored.replay_history = Default::default();
                 stored.sources = Default::default();
 
-                (record::serialize(stored)?, Effect::OpenQueue(subscriptions::config(stored)), placement_of(&topic))
+                (record::encode(stored)?, Effect::OpenQueue(subscriptions::config(stored)), placement_of(&topic))
             }
         };
 

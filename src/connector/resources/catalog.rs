@@ -339,7 +339,7 @@ impl Catalog {
         match self.topics.get(name.as_str()) {
             Some(entry) => Ok(Some(entry)),
             None => {
-                let make = |record: &Record| Ok(TopicEntry::new(record::deserialize(record)?, record.version));
+                let make = |record: &Record| Ok(TopicEntry::new(record::decode(record)?, record.version));
                 self.load(&self.topics, Kind::Topic, name.shared(), make).await
             }
         }
@@ -350,7 +350,7 @@ impl Catalog {
             Some(entry) => Ok(Some(entry)),
             None => {
                 let make =
-                    |record: &Record| SubscriptionEntry::new(record::deserialize::<Stored>(record)?.effective(), record.version);
+                    |record: &Record| SubscriptionEntry::new(record::decode::<Stored>(record)?.effective(), record.version);
                 self.load(&self.subscriptions, Kind::Subscription, name.shared(), make).await
             }
         }
@@ -360,7 +360,7 @@ impl Catalog {
         match self.schemas.get(name.as_str()) {
             Some(entry) => Ok(Some(entry)),
             None => {
-                let make = |record: &Record| Ok(SchemaEntry::new(record::deserialize(record)?, record.version));
+                let make = |record: &Record| Ok(SchemaEntry::new(record::decode(record)?, record.version));
                 self.load(&self.schemas, Kind::Schema, name.shared(), make).await
             }
         }
@@ -380,7 +380,7 @@ impl Catalog {
             found = self.broker.list_confirmed(kind, name, "", 1).await?.pop().filter(|record| record.name == name);
             found.iter().for_each(|record| self.note_confirmed(kind, name, record.version));
         }
-        found.map(|found| Ok((record::deserialize(&found)?, found.version))).transpose()
+        found.map(|found| Ok((record::decode(&found)?, found.version))).transpose()
     }
 
     fn is_confirmed(&self, kind: Kind, record: &Record) -> bool {
@@ -568,7 +568,7 @@ mod tests {
     async fn no_version_is_kept_of_a_policy_or_of_a_record_that_another_node_deletes() {
         let catalog = Arc::new(Catalog::new(Embedded::memory()));
         let create = |kind| {
-            let body = Some(record::serialize(&0).unwrap());
+            let body = Some(record::encode(&0).unwrap());
             Change { kind, name: "name".into(), expect: Expect::Absent, body, effect: Effect::None }
         };
         catalog.change(create(Kind::Policy)).await.unwrap();

@@ -56,7 +56,7 @@ fn superseded() -> ConnectorError {
 impl Resources {
     pub(crate) async fn checkpoint(&self, run: u64) -> Result<Option<(Checkpoint, u64)>, ConnectorError> {
         let found = self.broker.get(Kind::System, &record_name(run)).await?;
-        found.map(|found| Ok((record::deserialize(&found)?, found.version))).transpose()
+        found.map(|found| Ok((record::decode(&found)?, found.version))).transpose()
     }
 
     /// Takes over a restore. Each subscription of `planned` continues where an earlier run has stopped.
@@ -116,7 +116,7 @@ impl Resources {
     /// `None` if another change came first.
     async fn save_checkpoint(&self, mut claim: Claim) -> Result<Option<Claim>, ConnectorError> {
         claim.checkpoint.updated_ms = self.broker.now_ms();
-        let body = record::serialize(&claim.checkpoint)?;
+        let body = record::encode(&claim.checkpoint)?;
 
         match records::write(self.broker.as_ref(), &record_name(claim.run), claim.version, body).await {
             Ok(version) => Ok(Some(Claim { version, ..claim })),
@@ -134,7 +134,7 @@ impl Resources {
 
     pub(super) async fn remove_abandoned_checkpoints(&self) -> Result<(), ConnectorError> {
         for found in records::list(self.broker.as_ref(), PREFIX).await? {
-            if record::deserialize::<Checkpoint>(&found)?.updated_ms + LIFETIME_MS < self.broker.cleanup_ms().await? {
+            if record::decode::<Checkpoint>(&found)?.updated_ms + LIFETIME_MS < self.broker.cleanup_ms().await? {
                 records::delete(self.broker.as_ref(), &found.name, found.version).await;
             }
         }
@@ -148,13 +148,13 @@ mod tests {
     use crate::broker::Record;
 
     fn read(body: &str) -> Checkpoint {
-        record::deserialize(&Record { name: record_name(1), version: 1, body: body.to_owned().into() }).unwrap()
+        record::decode(&Record { name: record_name(1), version: 1, body: body.to_owned().into() }).unwrap()
     }
 
     #[test]
     fn a_checkpoint_matches_its_fixture() {
         let stored = std::fs::read_to_string("tests/formats/restore-progress.json").unwrap();
-        assert_eq!(record::serialize(&read(&stored)).unwrap(), stored.trim_end());
+        assert_eq!(record::encode(&read(&stored)).unwrap(), stored.trim_end());
     }
 
     #[test]

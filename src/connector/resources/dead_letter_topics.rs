@@ -64,7 +64,7 @@ impl Resources {
         let mut subscriptions = Pages::new(self.broker.as_ref(), Kind::Subscription, "projects/");
         while let Some(found) = subscriptions.next_record().await? {
             // An unreadable subscription forwards nothing.
-            let Ok(subscription) = record::deserialize::<Subscription>(&found) else { continue };
+            let Ok(subscription) = record::decode::<Subscription>(&found) else { continue };
             if !subscription.detached && dead_letter_topic(&subscription) == Some(topic) {
                 return Ok(Some(subscription.name));
             }

@@ -52,7 +52,7 @@ impl Resources {
         let (broker, name) = (self.broker.as_ref(), record_name(incarnation));
         let version = self.catalog.version(Kind::System, &name).await?;
         if *status != Status::default() || version.is_some() {
-            let body = (*status != Status::default()).then(|| record::serialize(status)).transpose()?;
+            let body = (*status != Status::default()).then(|| record::encode(status)).transpose()?;
             broker.change(records::change(&name, version.unwrap_or(records::ABSENT), body), Default::default()).await?;
         }
         Ok(())

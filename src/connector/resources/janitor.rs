@@ -161,7 +161,7 @@ pub(super) fn report(outcome: Result<(), ConnectorError>) {
 /// Decodes a record. One that can't be read is left to the operator, and does not keep the others from being looked at.
 fn readable<T: DeserializeOwned>(found: &Record) -> Option<T> {
     let report = |error: ConnectorError| tracing::error!("{}", error.internal().unwrap_or_default());
-    record::deserialize(found).map_err(report).ok()
+    record::decode(found).map_err(report).ok()
 }
 
 impl Resources {
@@ -375,7 +375,7 @@ mod tests {
 
         let broker = Counting::new(rig.broker.clone());
         broker.unavailable.set(first.to_string()).unwrap();
-        let connector = Connector::start(broker, Options::default()).await.unwrap();
+        let connector = Connector::start(broker, Options::default(), Default::default()).await.unwrap();
         rig.pass(Duration::from_secs(2 * 86_400));
 
         let resources = &connector.resources;
@@ -431,7 +431,7 @@ mod tests {
         let mut announcements = Vec::new();
         for _ in 0..3 {
             let calls = Counting::new(rig.broker.clone());
-            let connector = Connector::start(calls.clone(), Options::default()).await.unwrap();
+            let connector = Connector::start(calls.clone(), Options::default(), Default::default()).await.unwrap();
             // Other tasks read records too.
             connector.supervisor.abort_all();
             calls.records.store(0, Relaxed);

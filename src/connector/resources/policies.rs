@@ -136,7 +136,7 @@ impl Resources {
     /// The resource's incarnation; none when it does not exist.
     async fn incarnation(&self, resource: &Resource) -> Result<Option<u64>, ConnectorError> {
         match self.broker.get(resource.kind, &resource.name).await? {
-            Some(found) => Ok(Some(record::deserialize::<Identity>(&found)?.incarnation)),
+            Some(found) => Ok(Some(record::decode::<Identity>(&found)?.incarnation)),
             None => Ok(None),
         }
     }
@@ -146,7 +146,7 @@ impl Resources {
         let Some(found) = self.broker.get(Kind::Policy, &resource.name).await? else {
             return Ok((AccessPolicy::default(), 0, Expect::Absent));
         };
-        let stored: Stored = record::deserialize(&found)?;
+        let stored: Stored = record::decode(&found)?;
         let expect = Expect::Version(found.version);
         if stored.incarnation == incarnation {
             Ok((stored.policy, found.version, expect))
@@ -188,7 +188,7 @@ impl Resources {
             let Some(mut policy) = policy.clone() else { return Ok((stored, etag(version))) };
             self.check_roles(&policy.bindings, &stored)?;
             policy.bindings = without_duplicates(policy.bindings);
-            let body = Some(record::serialize(&Stored { incarnation, policy: policy.clone() })?);
+            let body = Some(record::encode(&Stored { incarnation, policy: policy.clone() })?);
             let change = Change { kind: Kind::Policy, name: resource.name.clone(), expect, body, effect: Effect::None };
             let change = record::preserve_unknown_fields::<Stored>(self.broker.as_ref(), change).await?;
             match self.broker.change(change, Default::default()).await {
@@ -215,7 +215,7 @@ impl Resources {
             return Err(ConnectorError::Exists(resource.id));
         }
 
-        let body = Some(record::serialize(&Stored { incarnation, policy })?);
+        let body = Some(record::encode(&Stored { incarnation, policy })?);
         self.broker
             .change(Change { kind: Kind::Policy, name: resource.name, expect, body, effect: Effect::None }, Default::default())
             .await?;
@@ -237,7 +237,7 @@ impl Resources {
                 return Ok(());
             }
 
-            let body = Some(record::serialize(&Stored { incarnation, policy: prepared.clone() })?);
+            let body = Some(record::encode(&Stored { incarnation, policy: prepared.clone() })?);
             let change = Change { kind: Kind::Policy, name: resource.name.clone(), expect, body, effect: Effect::None };
             match self.broker.change(change, Default::default()).await {
                 Ok(_) => return Ok(()),

@@ -189,7 +189,7 @@ impl Resources {
     }
 
     async fn write_schema(&self, schema: &Schema, expect: Expect) -> Result<u64, EngineError> {
-        let body = record::serialize(schema).map_err(|e| EngineError::Corrupt(e.to_string()))?;
+        let body = record::encode(schema).map_err(|e| EngineError::Corrupt(e.to_string()))?;
         let name = schema.name.to_string();
         self.catalog.change(Change { kind: Kind::Schema, name, expect, body: Some(body), effect: Effect::None }).await
     }
@@ -217,7 +217,7 @@ impl Resources {
     ) -> Result<Page<SchemaView>, ConnectorError> {
         check_project(project)?;
         let listing = Listing { list: "schemas", parent: project };
-        let read = |found: &_| latest(&record::deserialize::<Schema>(found)?, detail).map(Some);
+        let read = |found: &_| latest(&record::decode::<Schema>(found)?, detail).map(Some);
         self.list(&listing, page, Kind::Schema, &format!("{project}/schemas/"), read).await
     }
 

@@ -128,7 +128,7 @@ impl Resources {
             kind: Kind::Snapshot,
             name: name.to_string(),
             expect: Expect::Absent,
-            body: Some(record::serialize(&created)?),
+            body: Some(record::encode(&created)?),
             effect: Effect::TakeSnapshot { snapshot: snapshot.incarnation, queue: queue_ref(subscription) },
         };
         let mut retries = RetryBudget::default();
@@ -213,7 +213,7 @@ impl Resources {
         check_project(project)?;
         let listing = Listing { list: "snapshots", parent: project };
         let now_ms = self.broker.now_ms();
-        let read = |found: &_| Ok(Some(record::deserialize::<Snapshot>(found)?).filter(|s| s.expire_time_ms > now_ms));
+        let read = |found: &_| Ok(Some(record::decode::<Snapshot>(found)?).filter(|s| s.expire_time_ms > now_ms));
         let found = self.list(&listing, page, Kind::Snapshot, &format!("{project}/snapshots/"), read).await?;
         let mut items = Vec::with_capacity(found.items.len());
         for snapshot in found.items {
@@ -242,7 +242,7 @@ impl Resources {
                 kind: Kind::Snapshot,
                 name: name.to_string(),
                 expect: Expect::Version(version),
-                body: Some(record::serialize(&next)?),
+                body: Some(record::encode(&next)?),
                 effect: Effect::None,
             };
             match self.catalog.change(change).await {

@@ -110,7 +110,7 @@ impl Resources {
             kind: Kind::Subscription,
             name: name.to_string(),
             expect: Expect::Absent,
-            body: Some(record::serialize(&stored)?),
+            body: Some(record::encode(&stored)?),
             effect: Effect::OpenQueue(config(&stored)),
         };
         self.catalog.yield_to_publishes(&topic).await;
@@ -238,7 +238,7 @@ impl Resources {
         check_project(project)?;
         let listing = Listing { list: "subscriptions", parent: project };
         let prefix = format!("{project}/subscriptions/");
-        let found = self.list(&listing, page, Kind::Subscription, &prefix, |found| record::deserialize(found).map(Some)).await?;
+        let found = self.list(&listing, page, Kind::Subscription, &prefix, |found| record::decode(found).map(Some)).await?;
         let mut items = Vec::with_capacity(found.items.len());
         for stored in found.items {
             items.push(self.describe(Stored::effective(stored)).await?);
@@ -427,7 +427,7 @@ impl Resources {
 
 fn update(next: &Stored, version: u64, effect: Effect) -> Result<Change, ConnectorError> {
     let name = next.subscription.name.to_string();
-    Ok(Change { kind: Kind::Subscription, name, expect: Expect::Version(version), body: Some(record::serialize(next)?), effect })
+    Ok(Change { kind: Kind::Subscription, name, expect: Expect::Version(version), body: Some(record::encode(next)?), effect })
 }
 
 fn was_written(outcome: Result<u64, EngineError>) -> Result<bool, ConnectorError> {

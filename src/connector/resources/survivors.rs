@@ -21,7 +21,7 @@ impl Resources {
         let mut subscriptions = Pages::new(self.broker.as_ref(), Kind::Subscription, "projects/");
         while let Some(found) = subscriptions.next_record().await? {
             // An unreadable record must not keep a node from starting.
-            let Ok(Subscription { name, topic, topic_incarnation, detached, .. }) = record::deserialize(&found) else { continue };
+            let Ok(Subscription { name, topic, topic_incarnation, detached, .. }) = record::decode(&found) else { continue };
             if !detached && is_wanted(&topic) {
                 subscribed.entry((topic, topic_incarnation)).or_default().push(name);
             }

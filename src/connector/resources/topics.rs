@@ -117,7 +117,7 @@ fn written(stored: &StoredTopic, expect: Expect) -> Result<Change, ConnectorErro
         kind: Kind::Topic,
         name: topic.name.to_string(),
         expect,
-        body: Some(record::serialize(stored)?),
+        body: Some(record::encode(stored)?),
         effect: Effect::OpenTopic(config(topic)),
     })
 }
@@ -261,7 +261,7 @@ impl Resources {
             Page { items: deleted.into_keys().map(blank).collect(), next_token: String::new() }
         } else {
             let listing = Listing { list: "topics", parent: project };
-            self.list(&listing, page, Kind::Topic, &prefix, |found| record::deserialize(found).map(Some)).await?
+            self.list(&listing, page, Kind::Topic, &prefix, |found| record::decode(found).map(Some)).await?
         };
 
         let mut items = Vec::with_capacity(page.items.len());
@@ -433,7 +433,7 @@ impl Resources {
         let of_topic = |snapshot: &Snapshot| {
             snapshot.topic_incarnation == topic.incarnation && snapshot.topic == topic.name && snapshot.expire_time_ms > now_ms
         };
-        let read = |found: &_| Ok(Some(record::deserialize::<Snapshot>(found)?).filter(of_topic).map(|s| s.name.to_string()));
+        let read = |found: &_| Ok(Some(record::decode::<Snapshot>(found)?).filter(of_topic).map(|s| s.name.to_string()));
         self.list(&listing, page, Kind::Snapshot, "projects/", read).await
     }
 }

@@ -29,7 +29,7 @@ use super::Resources;
 use crate::{
     audit::{self, Actor, method},
     broker::{Kind, QueueStats, engine::pages::Pages},
-    connector::{ConnectorError, record::deserialize},
+    connector::{ConnectorError, record::decode},
     model::Subscription,
 };
 
@@ -57,9 +57,9 @@ impl Resources {
 
         match change.action {
             Action::DeleteSubscription | Action::DeleteTopic => Ok(false),
-            Action::Detach => Ok(deserialize::<Subscription>(&found)?.detached),
+            Action::Detach => Ok(decode::<Subscription>(&found)?.detached),
             Action::Purge { time_ms } => {
-                let stats = self.backlog(&deserialize::<Subscription>(&found)?.name).await?;
+                let stats = self.backlog(&decode::<Subscription>(&found)?.name).await?;
                 Ok(!has_message_before(&stats, time_ms.min(change.at_ms)))
             }
         }

@@ -89,12 +89,12 @@ impl Keyring {
         let stored = self.current().store_if_absent(broker).await?;
         let found = broker.get(Kind::System, PREVIOUS_RECORD).await?;
         if stored == *self.current() {
-            return found.map_or(Ok(()), |found| self.accept(&record::deserialize(&found)?, broker));
+            return found.map_or(Ok(()), |found| self.accept(&record::decode(&found)?, broker));
         }
 
         let previous = StoredPrevious { secret: self.current().to_base64(), expires_ms: broker.now_ms() + PREVIOUS_VALID_MS };
         let version = found.map_or(ABSENT, |found| found.version);
-        records::write(broker, PREVIOUS_RECORD, version, record::serialize(&previous)?).await?;
+        records::write(broker, PREVIOUS_RECORD, version, record::encode(&previous)?).await?;
         self.accept(&previous, broker)?;
 
         self.generations.last().next.get_or_init(|| Box::new(Generation::new(stored)));

@@ -22,7 +22,7 @@ async fn an_invalid_label_from_an_earlier_release_is_kept_and_has_no_effect() {
     rig.topic("t11").await;
     let invalid = ("landline-max-outstanding", "none");
     let subscription = Subscription { labels: labelled(&[invalid]).labels, ..rig.subscription("s11", "t11").await };
-    let (name, body) = (subscription.name.to_string(), Some(record::serialize(&subscription).unwrap()));
+    let (name, body) = (subscription.name.to_string(), Some(record::encode(&subscription).unwrap()));
     let expect = Expect::Version(rig.broker.get(Kind::Subscription, &name).await.unwrap().unwrap().version);
     let change = Change { kind: Kind::Subscription, name, expect, body, effect: Effect::None };
     rig.connector.resources.catalog.change(change).await.unwrap();
@@ -102,7 +102,7 @@ async fn reading_ahead_ends_at_a_key_with_a_due_message_before_a_scheduled_one()
 #[ignore = "needs Redis; run tests/run"]
 async fn a_node_without_a_heartbeat_is_reported_and_never_queried() {
     let broker: Arc<dyn crate::broker::Engine> = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
-    let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
+    let connector = Connector::start(broker.clone(), Options::default(), Default::default()).await.unwrap();
     let _pushing = connector.supervisor.membership.join(crate::connector::cluster::liveness::Function::Pushing).await;
     records::write(broker.as_ref(), "peers/nodes/0+v1", records::ABSENT, "killed".into()).await.unwrap();
     let mut events = broker.events();

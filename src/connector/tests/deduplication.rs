@@ -23,7 +23,7 @@ async fn a_topic_with_an_invalid_label_from_an_earlier_release_keeps_working() {
     let rig = Rig::new().await;
     let invalid = [BY_ID, ("landline-deduplicate-for", "forever")];
     let topic = Topic { labels: labelled(&invalid).labels, ..rig.topic("t11").await };
-    let (name, body) = (topic.name.to_string(), Some(record::serialize(&topic).unwrap()));
+    let (name, body) = (topic.name.to_string(), Some(record::encode(&topic).unwrap()));
     let expect = Expect::Version(rig.broker.get(Kind::Topic, &name).await.unwrap().unwrap().version);
     rig.connector.resources.catalog.change(Change { kind: Kind::Topic, name, expect, body, effect: Effect::None }).await.unwrap();
     assert!(!is_detecting(&rig.connector).await);

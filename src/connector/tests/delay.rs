@@ -79,7 +79,7 @@ impl Site {
         let clock = Arc::new(AtomicU64::new(START_MS));
         let mut nodes = Vec::new();
         for _ in 0..count {
-            nodes.push(Connector::start(open(clock.clone()).await, Options::default()).await.unwrap());
+            nodes.push(Connector::start(open(clock.clone()).await, Options::default(), Default::default()).await.unwrap());
         }
         Self { nodes, clock, turn: Cell::new(0), id: "reminders".into() }
     }
@@ -196,12 +196,12 @@ impl Site {
     async fn update_as_release_0_4(&self, update: impl FnOnce(&mut Subscription)) -> u64 {
         let broker = self.node().engine();
         let stored = broker.get(Kind::Subscription, self.name().as_str()).await.unwrap().unwrap();
-        let mut subscription: Subscription = record::deserialize(&stored).unwrap();
+        let mut subscription: Subscription = record::decode(&stored).unwrap();
         let found_ms = subscription.message_retention_ms;
         update(&mut subscription);
 
         let retention_ms = subscription.message_retention_ms + HOUR_MS;
-        let effect = Effect::OpenQueue(QueueConfig { retention_ms, ..queue_config(&record::deserialize(&stored).unwrap()) });
+        let effect = Effect::OpenQueue(QueueConfig { retention_ms, ..queue_config(&record::decode(&stored).unwrap()) });
         let mut json: serde_json::Value = serde_json::from_slice(&stored.body).unwrap();
         json["resource"]["labels"] = serde_json::json!(subscription.labels);
         json["resource"]["message_retention_ms"] = subscription.message_retention_ms.into();
@@ -347,7 +347,7 @@ async fn a_guarded_record_keeps_its_period_and_loses_its_guard(site: &mut Site) 
     site.node().update_subscription(draft, &mask(&["ack_deadline_seconds"])).await.unwrap();
     let stored = site.node().engine().get(Kind::Subscription, site.name().as_str()).await.unwrap().unwrap();
     assert!(!str::from_utf8(&stored.body).unwrap().contains("retention_guard"));
-    assert_eq!(record::deserialize::<Subscription>(&stored).unwrap().message_retention_ms, 7 * DAY_MS);
+    assert_eq!(record::decode::<Subscription>(&stored).unwrap().message_retention_ms, 7 * DAY_MS);
 }
 
 #[tokio::test]

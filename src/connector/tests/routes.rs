@@ -135,7 +135,9 @@ async fn check_publishes_during_changes(publisher: &Connector, changer: &Connect
 async fn a_publish_waits_for_few_changes_on_postgres() {
     let url = postgres::tests::empty_schema();
     let clock = Arc::new(AtomicU64::new(START_MS));
-    let node = async || Connector::start(postgres::tests::open(&url, &clock).await, Options::default()).await.unwrap();
+    let node = async || {
+        Connector::start(postgres::tests::open(&url, &clock).await, Options::default(), Default::default()).await.unwrap()
+    };
     check_publishes_during_changes(&*node().await, &*node().await).await;
 }
 
@@ -143,6 +145,6 @@ async fn a_publish_waits_for_few_changes_on_postgres() {
 #[ignore = "needs Redis; run tests/run"]
 async fn a_publish_waits_for_few_changes_on_redis() {
     let broker = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
-    let node = Connector::start(broker, Options::default()).await.unwrap();
+    let node = Connector::start(broker, Options::default(), Default::default()).await.unwrap();
     check_publishes_during_changes(&node, &node).await;
 }

@@ -202,7 +202,7 @@ async fn listing_a_topics_snapshots_passes_those_of_other_topics_in_few_calls() 
         }
     }
     let calls = Counting::new(rig.broker.clone());
-    let node = Connector::start(calls.clone(), Options::default()).await.unwrap();
+    let node = Connector::start(calls.clone(), Options::default(), Default::default()).await.unwrap();
 
     for (size, expected_calls) in [(0, 1), (1, 8)] {
         let page = node.list_topic_snapshots(&topic_name("one"), &PageRequest { size, token: String::new() }).await.unwrap();

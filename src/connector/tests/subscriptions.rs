@@ -321,7 +321,7 @@ async fn an_idle_subscription_is_removed_after_its_time_to_live_and_not_before()
 async fn a_diagnosis_reports_the_payloads_that_redis_has_lost() {
     let server = Server::start(&[]);
     let broker = Redis::start(&server.url(0), StoreOptions::default()).await.unwrap();
-    let connector = Connector::start(broker, Options::default()).await.unwrap();
+    let connector = Connector::start(broker, Options::default(), Default::default()).await.unwrap();
     connector.create_topic(topic_draft("t11")).await.unwrap();
     let name = connector.create_subscription(subscription_draft("s11", "t11")).await.unwrap().subscription.name;
     connector.publish(&topic_name("t11"), vec![EncodedMessage::encode(b"m", [], "").wire().clone(); 2]).await.unwrap();

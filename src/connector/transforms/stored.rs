@@ -11,7 +11,6 @@ use super::{
 };
 use crate::{
     broker::Leased,
-    connector::ConnectorError,
     model::{EncodedMessage, Seal, limits::MAX_PULL_BYTES},
     rules::transform::Metadata,
 };
@@ -21,12 +20,7 @@ const LEASED_TIME: Duration = Duration::from_secs(5);
 
 impl Transforms {
     /// Transforms the first messages: as many as fit one response and are done within [`LEASED_TIME`] and half of the lease.
-    pub async fn run_on_leased(
-        &self,
-        owner: &str,
-        transforms: &Pipeline,
-        messages: &[Leased],
-    ) -> Result<Vec<Transformed>, ConnectorError> {
+    pub async fn run_on_leased(&self, owner: &str, transforms: &Pipeline, messages: &[Leased]) -> Vec<Transformed> {
         let ends_ms = messages.iter().map(|leased| leased.deadline_at_ms).min().unwrap_or_default();
         let half = Duration::from_millis(ends_ms.saturating_sub(self.broker.now_ms())) / 2;
         let outcomes = self.run_until(owner, transforms, messages, Instant::now() + half.min(LEASED_TIME)).await;
@@ -35,7 +29,7 @@ impl Transforms {
             Outcome::Dropped => Transformed::Dropped,
             Outcome::Failed { function, error } => Transformed::Failed { function, reason: error.to_string() },
         };
-        Ok(messages.iter().zip(outcomes).map(finish).collect())
+        messages.iter().zip(outcomes).map(finish).collect()
     }
 
     async fn run_until(&self, owner: &str, transforms: &Pipeline, messages: &[Leased], until: Instant) -> Vec<Outcome> {

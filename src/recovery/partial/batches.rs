@@ -98,7 +98,7 @@ impl Batches {
         let Some(group) = self.source.topic().await? else { return Ok(false) };
         let wanted = group.subscriptions.iter().filter(|(subscription, _)| self.wanted.contains_key(&subscription.name));
         self.subscriptions =
-            wanted.map(|(_, stored)| SubscriptionEntry::new(record::deserialize(stored)?, 0)).collect::<Result<_, _>>()?;
+            wanted.map(|(_, stored)| SubscriptionEntry::new(record::decode(stored)?, 0)).collect::<Result<_, _>>()?;
         self.served = self.subscriptions.len();
         Ok(true)
     }

@@ -106,7 +106,7 @@ async fn read_entries(source: &mut Source) -> Result<Entries, Error> {
     while let Some((kind, stored)) = source.record().await? {
         resources.extend(Archived::decode(kind, &stored)?);
         if kind == Kind::Policy {
-            let StoredPolicy { incarnation, policy } = record::deserialize(&stored)?;
+            let StoredPolicy { incarnation, policy } = record::decode(&stored)?;
             policies.insert((stored.name, incarnation), policy);
         }
     }

@@ -50,7 +50,7 @@ pub(crate) async fn survivors(connector: &Connector, topics: BTreeSet<TopicName>
     let mut subscriptions = Pages::new(connector.resources.broker.as_ref(), Kind::Subscription, "projects/");
     while let Some(found) = subscriptions.next_record().await? {
         // An unreadable record must not prevent the restore of other resources.
-        let Ok(Subscription { name, topic, topic_incarnation, detached, .. }) = record::deserialize(&found) else { continue };
+        let Ok(Subscription { name, topic, topic_incarnation, detached, .. }) = record::decode(&found) else { continue };
         if !detached && topics.contains(&topic) {
             survivors.push(Survivor { name, topic, topic_incarnation });
         }

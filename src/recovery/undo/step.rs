@@ -10,7 +10,7 @@ use crate::{
     broker::Kind,
     connector::{
         Connector, ConnectorError,
-        record::deserialize,
+        record::decode,
         resources::{
             archived::Archived,
             undo::{Action, DeletedSchema, Stage, UndoRecord},
@@ -120,7 +120,7 @@ impl Step {
         };
 
         // The topic follows a schema that was created again, which has other revision IDs.
-        let schema: Schema = deserialize(&found)?;
+        let schema: Schema = decode(&found)?;
         if schema.incarnation != settings.schema_incarnation {
             for id in [&mut settings.first_revision_id, &mut settings.last_revision_id] {
                 if !id.is_empty() && schema.revisions.iter().all(|revision| revision.id != *id) {

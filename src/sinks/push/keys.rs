@@ -118,7 +118,7 @@ impl Keys {
         for _ in 0..TRIES {
             let now_ms = self.connector.real_time_ms();
             let (stored, expect) = match broker.get(Kind::System, RECORD).await? {
-                Some(found) => (record::deserialize::<Vec<Stored>>(&found)?, Expect::Version(found.version)),
+                Some(found) => (record::decode::<Vec<Stored>>(&found)?, Expect::Version(found.version)),
                 None => (Vec::new(), Expect::Absent),
             };
             let merged = merged(&stored, known);
@@ -127,7 +127,7 @@ impl Keys {
                 return KeySet::read(&stored);
             }
 
-            let (kind, name, body) = (Kind::System, RECORD.to_owned(), Some(record::serialize(&next)?));
+            let (kind, name, body) = (Kind::System, RECORD.to_owned(), Some(record::encode(&next)?));
             let change = Change { kind, name, expect, body, effect: Effect::None };
             match broker
                 .change(record::preserve_unknown_fields::<Vec<Stored>>(broker.as_ref(), change).await?, Default::default())
@@ -258,8 +258,8 @@ mod tests {
     #[tokio::test]
     async fn all_nodes_of_a_store_have_the_same_keys() {
         let broker = crate::broker::embedded::Embedded::memory();
-        let one = Keys::new(Connector::start(broker.clone(), Default::default()).await.unwrap());
-        let other = Keys::new(Connector::start(broker, Default::default()).await.unwrap());
+        let one = Keys::new(Connector::start(broker.clone(), Default::default(), Default::default()).await.unwrap());
+        let other = Keys::new(Connector::start(broker, Default::default(), Default::default()).await.unwrap());
         let (one, other) = tokio::join!(one.current(), other.current());
         let shown = |keys: Arc<KeySet>| serde_json::to_string(&keys.jwks()).unwrap();
         assert_eq!(shown(one.unwrap()), shown(other.unwrap()));

@@ -105,7 +105,7 @@ fn certificates(admin: &Admin) -> Vec<NodeFinding> {
         (expiry < now + EXPIRY_NOTICE).then(|| NodeFinding::new(causes::CERTIFICATE_EXPIRING, State::Warning, summary, evidence))
     };
 
-    let tls = admin.observed.read().tls.clone();
+    let tls = &admin.observed.tls;
     tls.iter().filter_map(|(listener, acceptor)| check(listener, UNIX_EPOCH + acceptor.expiry()?)).collect()
 }
 

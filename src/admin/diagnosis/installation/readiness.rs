@@ -31,7 +31,7 @@ const STATES: [(&Cause, &str, &[&str]); 2] = [
 
 pub(super) async fn check(admin: &Admin, wait: Duration) -> Option<NodeFinding> {
     let Some(connector) = admin.connector() else {
-        let error = admin.observed.read().start_error.lock().clone();
+        let error = admin.observed.start_error.lock().clone();
         return Some(unavailable(error.unwrap_or_else(|| "the broker has not been opened yet".into())));
     };
 

@@ -69,7 +69,7 @@ impl Counters {
             }
         }
 
-        for (listener, acceptor) in admin.observed.read().tls.iter() {
+        for (listener, acceptor) in admin.observed.tls.iter() {
             // A load balancer's health check ends with a reset.
             let failures = acceptor.handshakes.failures().filter(|(cause, total)| *cause != "reset" && *total > 0);
             counters.failed_handshakes.extend(failures.map(|(cause, total)| ((listener, cause), total)));

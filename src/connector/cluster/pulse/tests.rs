@@ -155,5 +155,5 @@ fn the_record_matches_its_fixture() {
     let outages = vec![Outage { began_ms: START_MS, ended_ms: START_MS + 12_000 }];
     let stored = Stored { served_ms: START_MS + 20_000, is_last: false, outages };
     let fixture = std::fs::read_to_string("tests/formats/pulse.json").unwrap();
-    assert_eq!(record::serialize(&stored).unwrap(), fixture.trim_end());
+    assert_eq!(record::encode(&stored).unwrap(), fixture.trim_end());
 }

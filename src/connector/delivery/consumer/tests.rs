@@ -46,7 +46,7 @@ impl World {
         let mut pools = Pools::default();
         pools.deliveries = MemoryPool::with_fault(CAPACITY, fault);
         let parts = crate::connector::NodeParts { pools: Arc::new(pools), ..Default::default() };
-        let node = Connector::start_with(Embedded::memory(), ConnectorConfig::default(), parts).await.unwrap();
+        let node = Connector::start(Embedded::memory(), ConnectorConfig::default(), parts).await.unwrap();
         Arc::new(Self { node, longest_response, history: Mutex::default() })
     }
 }

@@ -54,7 +54,7 @@ async fn node() -> Arc<Connector> {
     let mut pools = Pools::default();
     pools.deliveries = MemoryPool::new("deliveries", 150 << 20);
     let parts = crate::connector::NodeParts { pools: Arc::new(pools), ..Default::default() };
-    Connector::start_with(Embedded::memory(), ConnectorConfig::default(), parts).await.unwrap()
+    Connector::start(Embedded::memory(), ConnectorConfig::default(), parts).await.unwrap()
 }
 
 /// Gives each of some new subscriptions a backlog of three windows, and starts delivering.

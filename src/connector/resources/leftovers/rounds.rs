@@ -270,7 +270,7 @@ impl Rounds {
     }
 
     fn note_topic(&mut self, found: &Record) {
-        if let Some(topic) = record::deserialize(found).ok().as_ref().and_then(Labelled::of) {
+        if let Some(topic) = record::decode(found).ok().as_ref().and_then(Labelled::of) {
             self.topics.insert(found.name.clone(), Arc::new(topic));
         }
     }

@@ -76,7 +76,7 @@ impl Node {
     async fn store_labels_unchecked(&self, labels: Labels) {
         let mut stored = self.stored_topic().await;
         stored.topic.labels = labels;
-        self.0.change(Kind::Topic, topic().as_str(), Some(record::serialize(&stored).unwrap()), Effect::None).await;
+        self.0.change(Kind::Topic, topic().as_str(), Some(record::encode(&stored).unwrap()), Effect::None).await;
     }
 
     async fn subscribe(&self, project: &str, id: &str) -> SubscriptionName {

@@ -32,7 +32,7 @@ impl Resources {
 
     /// The policy was read before its resource, so its version protects one that is set on a new resource of the same name.
     async fn remove_if_orphaned(&self, found: Record) -> Result<(), ConnectorError> {
-        let stored: Stored = record::deserialize(&found)?;
+        let stored: Stored = record::decode(&found)?;
         if self.incarnation(&Resource::parse(&found.name)?).await? == Some(stored.incarnation) {
             return Ok(());
         }

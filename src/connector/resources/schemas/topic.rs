@@ -89,7 +89,7 @@ impl Resources {
         let mut pages = Pages::new(self.broker.as_ref(), Kind::Topic, "projects/");
         while let Some(found) = pages.next_record().await? {
             // One that can't be read takes no messages.
-            let Ok(topic) = record::deserialize::<Topic>(&found) else { continue };
+            let Ok(topic) = record::decode::<Topic>(&found) else { continue };
             if topic.schema_settings.is_some_and(|settings| settings.schema == *schema) {
                 self.renew_topic(&topic.name).await?;
             }

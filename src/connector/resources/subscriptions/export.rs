@@ -275,23 +275,22 @@ mod tests {
         let name = SubscriptionName::new("p1", "s11").unwrap();
         let subscription = Subscription::plain(name.clone(), u64::MAX, TopicName::new("p1", "t11").unwrap(), 8);
         let plain = Stored::new(subscription.clone(), Export::default());
-        assert_eq!(record::serialize(&plain).unwrap(), record::serialize(&subscription).unwrap());
+        assert_eq!(record::encode(&plain).unwrap(), record::encode(&subscription).unwrap());
 
         let bigquery_config = Some(BigQuery { table: "p.d.t".into(), ..BigQuery::default() });
         let stored = Stored::new(subscription, Export { bigquery_config, ..Export::default() });
         let change =
             |expect, body| Change { kind: Kind::System, name: name.to_string(), expect, body: Some(body), effect: Effect::None };
         let broker = Embedded::memory();
-        let version =
-            broker.change(change(Expect::Absent, record::serialize(&stored).unwrap()), Default::default()).await.unwrap();
+        let version = broker.change(change(Expect::Absent, record::encode(&stored).unwrap()), Default::default()).await.unwrap();
         let read = async || broker.get(Kind::System, name.as_str()).await.unwrap().unwrap();
-        let old = Subscription { ack_deadline_seconds: 77, ..record::deserialize(&read().await).unwrap() };
-        let update = change(Expect::Version(version), record::serialize(&old).unwrap());
+        let old = Subscription { ack_deadline_seconds: 77, ..record::decode(&read().await).unwrap() };
+        let update = change(Expect::Version(version), record::encode(&old).unwrap());
         broker
             .change(record::preserve_unknown_fields::<Subscription>(broker.as_ref(), update).await.unwrap(), Default::default())
             .await
             .unwrap();
-        let updated: Stored = record::deserialize(&read().await).unwrap();
+        let updated: Stored = record::decode(&read().await).unwrap();
         assert_eq!((updated.subscription, updated.export), (old, stored.export));
     }
 }

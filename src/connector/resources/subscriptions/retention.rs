@@ -50,7 +50,7 @@ impl Resources {
         let mut periods = HashMap::new();
         let mut records = Pages::new(self.broker.as_ref(), Kind::Topic, "projects/");
         while let Some(found) = records.next_record().await? {
-            let topic = record::deserialize::<Topic>(&found).ok();
+            let topic = record::decode::<Topic>(&found).ok();
             periods.extend(topic.map(|topic| (topic.incarnation, topic.message_retention_ms.unwrap_or(0))));
         }
         Ok(periods)

@@ -85,7 +85,7 @@ pub(crate) struct Remainder {
 
 impl RecordedChange {
     pub fn decode(found: &Record) -> Result<Self, ConnectorError> {
-        Ok(Self { record_name: found.name.clone(), version: found.version, ..record::deserialize(found)? })
+        Ok(Self { record_name: found.name.clone(), version: found.version, ..record::decode(found)? })
     }
 
     pub fn id(&self) -> u64 {
@@ -183,7 +183,7 @@ pub(crate) struct DeletedSchema {
 
 impl UndoRecord {
     pub(super) fn decode(found: &Record) -> Result<Self, ConnectorError> {
-        let mut record: Self = record::deserialize(found)?;
+        let mut record: Self = record::decode(found)?;
         record.change.record_name.clone_from(&found.name);
         record.change.version = found.version;
         Ok(record)
@@ -201,7 +201,7 @@ impl UndoRecord {
             kind: Kind::Snapshot,
             name: self.change.record_name.clone(),
             expect,
-            body: Some(record::serialize(self)?),
+            body: Some(record::encode(self)?),
             effect,
         })
     }
@@ -221,7 +221,7 @@ mod tests {
         for stored in fixture {
             let record =
                 UndoRecord::decode(&Record { name: PREFIX.into(), version: 1, body: stored.to_string().into() }).unwrap();
-            assert_eq!(serde_json::from_slice::<Value>(&record::serialize(&record).unwrap()).unwrap(), stored);
+            assert_eq!(serde_json::from_slice::<Value>(&record::encode(&record).unwrap()).unwrap(), stored);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     connector::{
         ConnectorError,
         export::Stored,
-        record::deserialize,
+        record::decode,
         resources::{Resources, subscriptions},
     },
 };
@@ -35,7 +35,7 @@ impl Resources {
             return Ok(Vec::new());
         };
 
-        match self.read_ids_before(bulk, &deserialize(&found)?, time_ms).await {
+        match self.read_ids_before(bulk, &decode(&found)?, time_ms).await {
             Err(EngineError::Gone | EngineError::Corrupt(_)) => Ok(Vec::new()),
             ids => Ok(ids?),
         }

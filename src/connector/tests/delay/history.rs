@@ -44,7 +44,7 @@ impl Site {
             stored.extended_retention_ms = 0;
         }
 
-        let body = Some(record::serialize(&stored).unwrap());
+        let body = Some(record::encode(&stored).unwrap());
         let change = Change { kind: Kind::Subscription, name: name.to_string(), expect: Expect::Version(version), body, effect };
         self.node().engine().change(change, Default::default()).await.unwrap();
     }

@@ -103,7 +103,7 @@ async fn a_replay_reads_the_topic_after_an_update_by_release_0_5(site: &mut Site
     // That release preserves the history, but has the queue drop its acknowledged messages.
     let broker = site.node().engine();
     let stored = broker.get(Kind::Subscription, site.name().as_str()).await.unwrap().unwrap();
-    let effect = Effect::OpenQueue(QueueConfig { retain_acked: false, ..queue_config(&record::deserialize(&stored).unwrap()) });
+    let effect = Effect::OpenQueue(QueueConfig { retain_acked: false, ..queue_config(&record::decode(&stored).unwrap()) });
     let expect = Expect::Version(stored.version);
     broker
         .change(
