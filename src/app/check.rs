@@ -1,24 +1,19 @@
 //! Validation without side effects: the steps of start-up, run against a broker in memory.
 
-use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
-
-use http::{Request, Response};
-use tonic::body::Body;
-use tower::Service;
+use std::collections::BTreeSet;
 
 use super::{
-    Error, files, preload, security,
+    Error, files, preload, sandbox, security,
     start::{self, Core},
 };
 use crate::{
     audit::AuditLog,
     auth::IssuerSpec,
     broker::{Kind, engine::pages::Pages},
-    connector::{Connector, ConnectorConfig, CustomRoles, NodeParts, export::AnyDestination, record},
+    connector::{CustomRoles, record},
     model::Topic,
     settings::{BrokerAddress, Config},
     tls::Acceptor,
-    tools::resource_file::Caller,
 };
 
 /// Reads every file that `serve` would, and reports the first error in the same words. Opens no port and no broker.
@@ -57,16 +52,10 @@ async fn warn_of_kms_keys(sandbox: &Core) -> Result<(), Error> {
     Ok(())
 }
 
-/// The API of an empty server with default settings, which accepts any custom role.
-pub(crate) async fn sandbox()
--> Result<Caller<impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone>, Error> {
-    preload::caller(&empty_connector(ConnectorConfig::default(), CustomRoles::Any).await?)
-}
-
 /// Validates the policy and the preloaded resources, and reads no other file. Any export destination is accepted.
 pub(crate) async fn resources(config: &Config) -> Result<(), Error> {
     let roles = CustomRoles::Defined(security::projects(&config.auth)?.custom_roles());
-    preload::validate(config, &empty_connector(config.connector.clone(), roles).await?).await.map(warn_of_references)
+    preload::validate(config, &sandbox::connector(config.connector.clone(), roles).await?).await.map(warn_of_references)
 }
 
 fn warn_of_references(undefined: BTreeSet<String>) {
@@ -74,15 +63,6 @@ fn warn_of_references(undefined: BTreeSet<String>) {
         let name = name.escape_debug();
         eprintln!("landline: warning: PRELOAD_FILE refers to {name} but does not define it, so the broker must have it");
     }
-}
-
-async fn empty_connector(options: ConnectorConfig, roles: CustomRoles) -> Result<Arc<Connector>, Error> {
-    let broker = BrokerAddress::Memory.engine().open(&Default::default()).await?;
-    let parts = NodeParts { destinations: Some(Arc::new(AnyDestination)), ..NodeParts::default() };
-    let connector = Connector::start(broker, options, parts).await.map_err(start::broker_error)?;
-
-    connector.resources.set_custom_roles(roles);
-    Ok(connector)
 }
 
 async fn empty_node(config: &Config) -> Result<Core, Error> {

@@ -22,7 +22,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::faults::{Faults, Rule};
-use super::{preload, start};
+use super::{preload, services};
 use crate::{
     api::grpc::Gate, connector::Connector, model::text::clipped, server::dispatch::Services, settings::Config,
     util::text_file::scalar,
@@ -51,7 +51,7 @@ pub(super) fn services(config: &Config, connector: &Arc<Connector>, gate: &Gate,
     // Cloud Monitoring must count the first message, with or without an admin port.
     connector.monitor.enable();
 
-    let services = start::services(connector, gate, Some(&faults));
+    let services = services::build(connector, gate, Some(&faults));
     let emulator = Emulator { config: config.clone(), connector: connector.clone(), faults, shutdown, exclusive: Mutex::new(()) };
     let routes = Router::new()
         .route("/reset", post(reset))

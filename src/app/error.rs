@@ -5,6 +5,7 @@ use std::{io, net::SocketAddr};
 use crate::{
     auth::KeysError,
     broker::{BrokerError, EngineError},
+    connector::ConnectorError,
     server::listen::ListenError,
     settings::Wrong,
     tls::TlsError,
@@ -50,6 +51,16 @@ impl Error {
     /// The cause, if the broker failed.
     pub(super) fn of_broker(&self) -> Option<EngineError> {
         if let Self::Broker(error) = self { Some(error.clone()) } else { None }
+    }
+}
+
+/// What kept the use cases from starting was the broker, told in their words.
+pub(super) fn broker_error(error: ConnectorError) -> EngineError {
+    let text = error.internal().map_or_else(|| error.to_string(), str::to_owned);
+    match error {
+        ConnectorError::Internal(_) => EngineError::Corrupt(text),
+        ConnectorError::Full(_) => EngineError::Full(text),
+        _ => EngineError::Unavailable(text),
     }
 }
 

@@ -2,12 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{
-    Error,
-    security::Security,
-    serving::{Serving, methods},
-    signals::Signals,
-};
+use super::{Error, methods::methods, security::Security, serving::Serving, signals::Signals};
 use crate::{
     server::{dispatch::Dispatch, listen},
     settings::Config,

@@ -16,9 +16,12 @@ use super::{
     auditing::Auditing,
     durability, emulator,
     exporting::Exporting,
-    files, rejected_chains,
+    files,
+    methods::methods,
+    rejected_chains,
     security::Security,
-    serving::{Serving, methods},
+    services,
+    serving::Serving,
     start::{self, Context, Core},
 };
 use crate::{
@@ -213,7 +216,7 @@ impl Front {
         let services = if self.config.connector.emulator {
             emulator::services(&self.config, &core.connector, &gate, self.control.stop.clone())
         } else {
-            start::services(&core.connector, &gate, None)
+            services::build(&core.connector, &gate, None)
         };
         self.dispatch.publish(core.push.issuer.clone());
         self.dispatch.follow_outages(core.connector.delivery.outages.clone());

@@ -17,13 +17,10 @@ use self::{
     pass::{LeftOut, Pass},
     progress::Start,
 };
-use super::{Error, start};
+use super::{Error, services::caller};
 use crate::{
-    api::grpc::Gate,
-    auth::Guard,
     broker::{self, Change, Effect, EngineError, Expect},
     connector::{Connector, record},
-    server::dispatch,
     settings::{Config, PreloadMode},
     tools::resource_file::{Caller, Document, Failure, Kind, Plan},
 };
@@ -116,16 +113,6 @@ pub async fn create(config: &Config, connector: &Arc<Connector>) -> Result<(), E
     let input = Input::read(config, PreloadMode::Keep, config.api.port)?;
     let left_out = Pass { input: &input, connector, only: None }.run().await?;
     left_out.map_or(Ok(()), |left_out| Err(EngineError::Full(left_out.cause).into()))
-}
-
-/// Calls the API of this process.
-pub(super) fn caller(
-    connector: &Arc<Connector>,
-) -> Result<Caller<impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + use<>>, Error> {
-    // Whoever writes the settings may do everything.
-    let gate = Gate::for_task(Guard::off(connector.clone()).map_err(Error::Auth)?, "preload");
-    let rest = dispatch::within(start::services(connector, &gate, None)).map_err(|e| Error::Descriptors(e.to_string()))?;
-    Ok(Caller::within(rest))
 }
 
 fn is_watched(config: &Config) -> bool {

@@ -6,13 +6,11 @@ use std::{
     sync::{Arc, atomic::AtomicUsize},
 };
 
-use prost_reflect::{DescriptorPool, MethodDescriptor, ServiceDescriptor};
 use tokio::{net::TcpListener, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::{Error, start::Core};
 use crate::{
-    api::proto::FILE_DESCRIPTOR_SET,
     server::{connection::Server, dispatch::Dispatch, listen, workers::Workers},
     settings::Config,
     tls::Acceptor,
@@ -85,17 +83,4 @@ impl Serving {
         self.stop.cancel();
         while self.accepting.join_next().await.is_some() {}
     }
-}
-
-/// Paths of all methods of the API, and whether they are streams.
-pub(super) fn methods() -> Result<Vec<(String, bool)>, Error> {
-    let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).map_err(|e| Error::Descriptors(e.to_string()))?;
-    let of_service = |service: ServiceDescriptor| {
-        let path = |method: MethodDescriptor| {
-            let streaming = method.is_client_streaming() || method.is_server_streaming();
-            (format!("/{}/{}", service.full_name(), method.name()), streaming)
-        };
-        service.methods().map(path).collect::<Vec<_>>()
-    };
-    Ok(pool.services().flat_map(of_service).collect())
 }

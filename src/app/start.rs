@@ -2,23 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{
-    Error,
-    emulator::{faults::Faults, inject::Injector},
-    exports::Exports,
-    node,
-    preload::Preload,
-    pushing::Pushing,
-    rejected_chains, security,
-};
+use super::{Error, error::broker_error, exports::Exports, node, preload::Preload, pushing::Pushing, rejected_chains, security};
 use crate::{
     admin::ListenerTls,
-    api::grpc::{self, Gate},
     audit::AuditLog,
     broker::{Engine, EngineError, factory},
     budget::Pools,
     connector::{self, Connector, ConnectorConfig, CustomRoles, NodeParts, cluster::pulse::Pulse},
-    server::dispatch::Services,
     settings::Config,
     util::retry::Backoff,
 };
@@ -94,39 +84,6 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
         tracing::warn!("MAX_MESSAGE_BYTES has no effect above its default, because a publish request is limited to 10 MB");
     }
     Ok(Core { broker, connector, push, exports, preload })
-}
-
-/// The services that need the broker. Only the emulator has fault rules.
-pub fn services(connector: &Arc<Connector>, gate: &Gate, faults: Option<&Arc<Faults>>) -> Services {
-    let mut services = Services::default();
-    // Each service has its own type.
-    macro_rules! add {
-        ($build:path) => {
-            let service = $build(connector.clone(), gate.clone());
-            services = match faults {
-                Some(faults) => services.with(Injector { service, faults: faults.clone() }),
-                None => services.with(service),
-            };
-        };
-    }
-    add!(grpc::publisher);
-    add!(grpc::subscriber);
-    add!(grpc::iam);
-    add!(grpc::scaler);
-    add!(grpc::metrics);
-    add!(grpc::schemas);
-    add!(grpc::transforms);
-    services
-}
-
-/// What kept the use cases from starting was the broker, told in their words.
-pub(crate) fn broker_error(error: connector::ConnectorError) -> EngineError {
-    let text = error.internal().map_or_else(|| error.to_string(), str::to_owned);
-    match error {
-        connector::ConnectorError::Internal(_) => EngineError::Corrupt(text),
-        connector::ConnectorError::Full(_) => EngineError::Full(text),
-        _ => EngineError::Unavailable(text),
-    }
 }
 
 /// Opens everything, however often it takes.

@@ -12,7 +12,7 @@ use super::{
     terminal::OutputError,
 };
 use crate::{
-    app::check,
+    app::sandbox,
     tools::{
         client::{Connection, TargetError},
         resource_file::{
@@ -138,7 +138,7 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
         if !apply.replace_deleted_topics && is_landline(connection.clone()).await {
             check_deleted_topics(&plan, &caller).await?;
         }
-        if let Err(failures) = plan.rehearse(&document, &caller, &check::sandbox().await?).await {
+        if let Err(failures) = plan.rehearse(&document, &caller, &sandbox::open().await?).await {
             if is_landline(connection.clone()).await {
                 return Err(ApplyError::Rehearsal(failures).into());
             }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{CommandError, terminal::OutputError};
 use crate::{
-    app::check,
+    app::sandbox,
     tools::{
         client::{Target, TargetError},
         resource_file::{
@@ -135,7 +135,7 @@ async fn rejections(document: &Value) -> Result<Vec<String>, CommandError> {
         Ok(document) => document,
         Err(errors) => return Ok(errors),
     };
-    let (sandbox, mut errors) = (check::sandbox().await?, Vec::new());
+    let (sandbox, mut errors) = (sandbox::open().await?, Vec::new());
     let plan = Plan::make(&document, &sandbox, &[]).await.map_err(|(place, failure)| ImportError::Plan { place, failure })?;
     for step in plan.steps {
         let failures = Plan { steps: vec![step], unchanged: 0 }.carry_out(&sandbox).await.err().unwrap_or_default();

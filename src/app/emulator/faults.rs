@@ -22,7 +22,7 @@ const MAX_DELAY: Duration = Duration::from_secs(600);
 
 /// The methods of Google's Pub/Sub and IAM services. Their names are unique without the service.
 static METHODS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
-    let mut paths = crate::app::serving::methods().unwrap_or_default();
+    let mut paths = crate::app::methods::methods().unwrap_or_default();
     paths.retain(|(path, _)| !path.starts_with("/google.monitoring."));
     paths.iter().filter_map(|(path, _)| Some(path.strip_prefix("/google.")?.split_once('/')?.1.to_owned())).collect()
 });

@@ -14,7 +14,7 @@ use super::{
     validate_in,
 };
 use crate::{
-    app::{Error, check},
+    app::{Error, sandbox},
     broker::EngineError,
     connector::{Connector, ConnectorError},
     model::{TopicName, incomplete::BY_APPLY},
@@ -318,7 +318,7 @@ impl Pass<'_> {
             }
             // An update that conflicts with an operator's change must not stop the start, but a mistake in the file does.
             if is_rejected && self.only.is_none() {
-                validate_in(&self.input.document, &check::sandbox().await?).await?;
+                validate_in(&self.input.document, &sandbox::open().await?).await?;
             }
 
             for step in postponed {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    app::{Error, start::broker_error},
+    app::{Error, error::broker_error},
     broker::{Engine, Kind},
     connector::{
         cluster::records::{self, ABSENT},
