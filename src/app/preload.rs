@@ -20,13 +20,11 @@ use self::{
 use super::{Error, services::caller};
 use crate::{
     broker::{self, Change, Effect, EngineError, Expect},
-    connector::{Connector, record},
+    connector::{Connector, cluster::records::PRELOAD_MARKER, record},
     settings::{Config, PreloadMode},
     tools::resource_file::{Caller, Document, Failure, Kind, Plan},
 };
 
-/// A system record with a random value. It disappears only with the rest of the broker's data.
-const MARKER: &str = "preload";
 /// How often a node looks for lost data, and for space for what it has left out.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -124,11 +122,13 @@ fn is_watched(config: &Config) -> bool {
 /// Reads the marker, or writes a new one.
 async fn marker(connector: &Connector) -> Result<Bytes, Error> {
     let kind = broker::Kind::System;
-    if let Some(record) = connector.engine().get(kind, MARKER).await? {
+    if let Some(record) = connector.engine().get(kind, PRELOAD_MARKER).await? {
         return Ok(record.body);
     }
-    let marker = record::encode(&rand::random::<u64>()).map_err(|error| Error::Preload(MARKER.into(), error.to_string()))?;
-    let change = Change { kind, name: MARKER.into(), expect: Expect::Absent, body: Some(marker.clone()), effect: Effect::None };
+    let marker =
+        record::encode(&rand::random::<u64>()).map_err(|error| Error::Preload(PRELOAD_MARKER.into(), error.to_string()))?;
+    let change =
+        Change { kind, name: PRELOAD_MARKER.into(), expect: Expect::Absent, body: Some(marker.clone()), effect: Effect::None };
     connector.engine().change(change, Default::default()).await?;
     Ok(marker)
 }

@@ -15,13 +15,15 @@ use crate::{
     broker::{Engine, EngineError, Kind},
     connector::{
         Connector,
-        cluster::{liveness, records},
+        cluster::{
+            liveness,
+            records::{self, REJECTED_CHAINS},
+        },
     },
     settings::keys::ENVIRONMENT_PREFIX,
     tls::{Acceptor, RejectedChain},
 };
 
-const PREFIX: &str = "rejected-chains/";
 /// How often a report is checked and written again, in case it failed or the broker lost it.
 const RECHECK: Duration = Duration::from_secs(10);
 
@@ -39,7 +41,7 @@ pub(super) async fn check(broker: &dyn Engine, tls: &ListenerTls) -> Result<(), 
         return Ok(());
     }
 
-    for record in records::list(broker, PREFIX).await? {
+    for record in records::list(broker, REJECTED_CHAINS).await? {
         let Ok(Report { instance, node_id, chain }) = serde_json::from_slice(&record.body) else { continue };
         // The heartbeat of a killed node, such as this node's previous run, is valid for some more seconds.
         if !liveness::is_running(broker, |running| running.0 == instance).await? {
@@ -70,7 +72,7 @@ pub(super) fn start_reporting(connector: &Arc<Connector>, tls: &ListenerTls) {
 
 async fn report(connector: Arc<Connector>, listener: &'static str, acceptor: Acceptor) {
     let instance = &connector.supervisor.membership.instance.0;
-    let name = format!("{PREFIX}{instance}/{listener}");
+    let name = format!("{REJECTED_CHAINS}{instance}/{listener}");
     let mut rejections = acceptor.rejections();
     // The acceptor holds the sender, so waiting cannot fail.
     let _ = rejections.wait_for(Option::is_some).await;

@@ -8,13 +8,11 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use serde::Deserialize;
 
-use super::{ConnectorError, record};
+use super::{ConnectorError, cluster::records::ADDRESSED_TOPICS, record};
 use crate::{
     broker::{Change, Effect, Engine, EngineError, Expect, Kind, engine::pages::Pages},
     model::TopicName,
 };
-
-const PREFIX: &str = "addressed/";
 
 /// The record of a subscription or a snapshot.
 #[derive(Deserialize)]
@@ -23,7 +21,7 @@ struct OnTopic {
 }
 
 fn name(topic: &TopicName) -> String {
-    format!("{PREFIX}{topic}")
+    format!("{ADDRESSED_TOPICS}{topic}")
 }
 
 pub(crate) async fn is_marked(broker: &dyn Engine, topic: &TopicName) -> Result<bool, EngineError> {
@@ -54,9 +52,9 @@ pub(crate) async fn mark(broker: &dyn Engine, topic: &TopicName) -> Result<(), E
 /// fails to leave out.
 pub(super) async fn remove_unused(broker: &dyn Engine) -> Result<(), ConnectorError> {
     let mut unused = HashMap::new();
-    let mut markers = Pages::new(broker, Kind::System, PREFIX);
+    let mut markers = Pages::new(broker, Kind::System, ADDRESSED_TOPICS);
     while let Some(marker) = markers.next_record().await? {
-        let topic = &marker.name[PREFIX.len()..];
+        let topic = &marker.name[ADDRESSED_TOPICS.len()..];
         if broker.get(Kind::Topic, topic).await?.is_none() {
             unused.insert(topic.to_owned(), marker);
         }

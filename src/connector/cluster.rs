@@ -1,4 +1,4 @@
-//! What the nodes of a shared broker know of each other.
+//! What the nodes of a shared broker know of each other, and the names of all system records.
 
 pub(crate) mod liveness;
 pub(crate) mod membership;

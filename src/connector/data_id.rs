@@ -6,31 +6,29 @@ use std::sync::Arc;
 
 use super::{
     ConnectorError,
-    cluster::records::{self, ABSENT},
+    cluster::records::{self, ABSENT, DATA_ID},
     record,
     supervisor::Supervisor,
 };
 use crate::broker::{Engine, EngineError, Kind};
 
-const RECORD: &str = "data-id";
-
 pub(crate) async fn read(broker: &dyn Engine) -> Result<Option<u64>, ConnectorError> {
-    broker.get(Kind::System, RECORD).await?.as_ref().map(record::decode).transpose()
+    broker.get(Kind::System, DATA_ID).await?.as_ref().map(record::decode).transpose()
 }
 
 /// Replaces the ID with that of an archive, or with a new one if the archive has none.
 pub(crate) async fn restore(broker: &dyn Engine, id: Option<u64>) -> Result<(), ConnectorError> {
-    let version = broker.get(Kind::System, RECORD).await?.map_or(ABSENT, |found| found.version);
-    records::write(broker, RECORD, version, record::encode(&id.unwrap_or_else(rand::random))?).await?;
+    let version = broker.get(Kind::System, DATA_ID).await?.map_or(ABSENT, |found| found.version);
+    records::write(broker, DATA_ID, version, record::encode(&id.unwrap_or_else(rand::random))?).await?;
     Ok(())
 }
 
 async fn create_if_absent(broker: &dyn Engine) -> Result<(), ConnectorError> {
-    if broker.get(Kind::System, RECORD).await?.is_some() {
+    if broker.get(Kind::System, DATA_ID).await?.is_some() {
         return Ok(());
     }
 
-    match records::write(broker, RECORD, ABSENT, record::encode(&rand::random::<u64>())?).await {
+    match records::write(broker, DATA_ID, ABSENT, record::encode(&rand::random::<u64>())?).await {
         Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -41,7 +39,7 @@ pub(crate) async fn maintain(broker: Arc<dyn Engine>, supervisor: &Supervisor) {
     // The loop below repeats it, so a full broker does not keep the node from starting.
     let _ = create_if_absent(broker.as_ref()).await;
 
-    supervisor.follow_records(RECORD, move || {
+    supervisor.follow_records(DATA_ID, move || {
         let broker = broker.clone();
         async move { create_if_absent(broker.as_ref()).await }
     });

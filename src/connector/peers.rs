@@ -23,7 +23,7 @@ use super::{
     cluster::{
         liveness::{self, Function, Instance, Nodes},
         membership::Membership,
-        records::{self, ABSENT, delete, write},
+        records::{self, ABSENT, PEER_NODES, PEER_QUERIES, PEER_REPLIES, delete, write},
     },
     observer::{Observer, taps::TapRequest, uses::UseReport},
     supervisor::Supervisor,
@@ -33,12 +33,6 @@ use crate::{
     util::retry::Backoff,
 };
 
-/// Followed by a process's instance ID. The body is its node ID.
-const NODES: &str = "peers/nodes/";
-/// Followed by a query ID, which begins with the time of the query.
-const QUERIES: &str = "peers/queries/";
-/// Followed by a query ID, a slash and an instance ID.
-const REPLIES: &str = "peers/replies/";
 /// Queries or replies that are read at a time.
 const PAGE: usize = 32;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -121,7 +115,7 @@ fn encode(value: &impl Serialize) -> Bytes {
 }
 
 fn instance(registration: &Record) -> Instance {
-    Instance(registration.name.trim_start_matches(NODES).to_owned())
+    Instance(registration.name.trim_start_matches(PEER_NODES).to_owned())
 }
 
 /// Returns each node's reply, which is empty if it did not arrive in time.
@@ -134,15 +128,15 @@ async fn exchange(
 ) -> Result<Vec<Bytes>, EngineError> {
     let broker = broker.as_ref();
     let id = format!("{:016}-{:016x}", broker.now_ms(), rand::random::<u64>());
-    let version = write(broker, &format!("{QUERIES}{id}"), ABSENT, query).await?;
+    let version = write(broker, &format!("{PEER_QUERIES}{id}"), ABSENT, query).await?;
     let deadline = Instant::now() + wait;
     let replies = join_all(nodes.into_iter().map(|node| receive(broker, &id, node, deadline, on_timeout))).await;
-    delete(broker, &format!("{QUERIES}{id}"), version).await;
+    delete(broker, &format!("{PEER_QUERIES}{id}"), version).await;
     Ok(replies)
 }
 
 async fn receive(broker: &dyn Engine, id: &str, node: Record, deadline: Instant, on_timeout: OnTimeout) -> Bytes {
-    let (name, mut poll) = (format!("{REPLIES}{id}/{}", node.name.trim_start_matches(NODES)), REPLY_POLL);
+    let (name, mut poll) = (format!("{PEER_REPLIES}{id}/{}", node.name.trim_start_matches(PEER_NODES)), REPLY_POLL);
     while Instant::now() < deadline {
         poll.wait().await;
         if let Ok(Some(reply)) = broker.get(Kind::System, &name).await {
@@ -170,7 +164,7 @@ async fn serve(peers: Weak<Peers>, mut events: Receiver<Event>) {
             Some(Ok(Event::RecordChanged { kind: Kind::System, name })) => {
                 if name == peers.registration() {
                     maintain_at = Some(Instant::now());
-                } else if name.starts_with(QUERIES) {
+                } else if name.starts_with(PEER_QUERIES) {
                     maintain_at.get_or_insert(Instant::now() + ABANDONED);
                     crate::util::task::spawn(peers.reply(name));
                 }
@@ -271,7 +265,7 @@ impl Peers {
         if !self.broker.capabilities().multiple_nodes {
             return Ok(Vec::new());
         }
-        let mut others = records::list(self.broker.as_ref(), NODES).await?;
+        let mut others = records::list(self.broker.as_ref(), PEER_NODES).await?;
         others.retain(|node| node.name != self.registration());
         Ok(others)
     }
@@ -349,14 +343,14 @@ impl Peers {
             // A query of a later release.
             Err(_) => encode(&()),
         };
-        let name = format!("{REPLIES}{}/{}", name.trim_start_matches(QUERIES), self.membership.instance.0);
+        let name = format!("{PEER_REPLIES}{}/{}", name.trim_start_matches(PEER_QUERIES), self.membership.instance.0);
         if let Err(error) = write(self.broker.as_ref(), &name, ABSENT, body).await {
             tracing::debug!(%error, "cannot reply to another node");
         }
     }
 
     fn registration(&self) -> String {
-        format!("{NODES}{}", self.membership.instance.0)
+        format!("{PEER_NODES}{}", self.membership.instance.0)
     }
 
     async fn register(&self) -> Result<(), EngineError> {
@@ -370,7 +364,7 @@ impl Peers {
     async fn maintain(&self) -> Result<Option<Duration>, EngineError> {
         self.register().await?;
         let mut again = None;
-        for prefix in [QUERIES, REPLIES] {
+        for prefix in [PEER_QUERIES, PEER_REPLIES] {
             let cutoff = format!("{prefix}{:016}", self.broker.now_ms().saturating_sub(ABANDONED.as_millis() as u64));
             for record in self.broker.list(Kind::System, prefix, "", PAGE).await? {
                 again = Some(ABANDONED);

@@ -10,12 +10,11 @@ use rand::TryRngCore;
 pub(crate) use self::keyring::Keyring;
 use super::{
     ConnectorError,
-    cluster::records::{self, ABSENT},
+    cluster::records::{self, ABSENT, SECRET},
     record,
 };
 use crate::broker::{Engine, EngineError, Kind, Record};
 
-pub(crate) const RECORD: &str = "secret";
 /// The record's body during a restore. No release can read a secret from it, so none starts.
 pub(crate) const RESTORING: &[u8] = br#"{"format":1,"restoring":true}"#;
 const SECRET_BYTES: usize = 32;
@@ -43,13 +42,13 @@ impl Secret {
 
     /// Returns the broker's secret, which becomes this one if it has none.
     async fn store_if_absent(&self, broker: &dyn Engine) -> Result<Self, ConnectorError> {
-        if let Some(found) = broker.get(Kind::System, RECORD).await? {
+        if let Some(found) = broker.get(Kind::System, SECRET).await? {
             return Self::read(&found);
         }
 
-        match records::write(broker, RECORD, ABSENT, record::encode(&self.to_base64())?).await {
+        match records::write(broker, SECRET, ABSENT, record::encode(&self.to_base64())?).await {
             Ok(_) => Ok(self.clone()),
-            Err(EngineError::Conflict(_)) => match broker.get(Kind::System, RECORD).await? {
+            Err(EngineError::Conflict(_)) => match broker.get(Kind::System, SECRET).await? {
                 Some(found) => Self::read(&found),
                 None => Err(ConnectorError::Internal("the cluster secret was deleted while it was read".into())),
             },

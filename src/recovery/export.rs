@@ -15,11 +15,8 @@ use super::{
 };
 use crate::{
     broker::{Engine, Kind, engine::pages::Pages},
-    connector::{data_id, secret},
+    connector::{cluster::records, data_id, secret},
 };
-
-/// The other system records describe running nodes.
-pub(super) const SYSTEM_RECORDS: [&str; 3] = [secret::RECORD, "push-keys", "preload/progress"];
 
 /// Starts a backup, which proceeds as fast as the stream is read and stops when it is dropped.
 pub(crate) fn export(broker: Arc<dyn Engine>) -> ReceiverStream<io::Result<Bytes>> {
@@ -77,11 +74,11 @@ async fn write(broker: &dyn Engine, output: &mut Output) -> Result<(), Error> {
 }
 
 async fn write_records(broker: &dyn Engine, output: &mut Output, summary: &mut Summary) -> Result<Catalog, Error> {
-    let secret = broker.get(Kind::System, secret::RECORD).await?;
+    let secret = broker.get(Kind::System, records::SECRET).await?;
     secret.iter().try_for_each(secret::check_restored)?;
     // Read first: a preload's record that is newer than the resources would say that changes were applied which the archive lacks.
     let mut system = Vec::new();
-    for name in SYSTEM_RECORDS {
+    for name in records::backed_up() {
         system.extend(broker.get(Kind::System, name).await?);
     }
 

@@ -8,11 +8,14 @@ use serde_json::json;
 use super::{
     Error, bulk,
     catalog::{Catalog, Group, KINDS},
-    export::SYSTEM_RECORDS,
 };
 use crate::{
     broker::{Change, Effect, Engine, EngineError, Expect, Kind, Placement, Record, TopicConfig, engine::pages::Pages},
-    connector::{catalog::queue_ref, cluster::liveness, placement_of, queue_config, record, secret},
+    connector::{
+        catalog::queue_ref,
+        cluster::{liveness, records},
+        placement_of, queue_config, record, secret,
+    },
     model::{ExpirationPolicy, Subscription, limits::MIN_RETENTION_SECONDS},
 };
 
@@ -55,7 +58,7 @@ async fn require_empty(broker: &dyn Engine) -> Result<(), Error> {
 impl<'b> Target<'b> {
     /// Marks a broker that is empty or holds an interrupted restore.
     pub async fn claim(broker: &'b dyn Engine) -> Result<Self, Error> {
-        let secret = broker.get(Kind::System, secret::RECORD).await?;
+        let secret = broker.get(Kind::System, records::SECRET).await?;
         if secret.iter().all(|secret| secret::check_restored(secret).is_ok()) {
             require_empty(broker).await?;
             require_stopped_nodes(broker).await?;
@@ -64,7 +67,7 @@ impl<'b> Target<'b> {
         }
         let mut target = Self { broker, claim: 0, secret: None };
         let (version, marker) = (secret.map(|secret| secret.version), Bytes::from_static(secret::RESTORING));
-        target.claim = target.change(Kind::System, secret::RECORD, version, Some(marker), Effect::None).await?;
+        target.claim = target.change(Kind::System, records::SECRET, version, Some(marker), Effect::None).await?;
         Ok(target)
     }
 
@@ -93,7 +96,7 @@ impl<'b> Target<'b> {
     /// The check and the following write are separate calls, so a restore that freezes between them still makes that write. Such a
     /// batch is never delivered: each restore has its own incarnations, and the successor has deleted those of this one.
     pub async fn check_claim(&self) -> Result<(), Error> {
-        match self.broker.get(Kind::System, secret::RECORD).await? {
+        match self.broker.get(Kind::System, records::SECRET).await? {
             Some(marker) if marker.version == self.claim => Ok(()),
             Some(_) => Err(Error::Rejected("another restore has started on this broker".into())),
             None => Err(Error::Rejected("the broker lost its data during the restore".into())),
@@ -110,7 +113,9 @@ impl<'b> Target<'b> {
             while let Some(record) = records.next_record().await? {
                 if KINDS.contains(&kind) {
                     catalog.add(kind, record)?;
-                } else if kind != Kind::System || (SYSTEM_RECORDS.contains(&&*record.name) && record.name != secret::RECORD) {
+                } else if kind != Kind::System
+                    || (records::backed_up().any(|name| record.name == name) && record.name != records::SECRET)
+                {
                     // A version that was read before the check cannot have been written by a later restore.
                     self.check_claim().await?;
                     self.delete(kind, &record, Effect::None).await?;
@@ -137,7 +142,7 @@ impl<'b> Target<'b> {
 
     /// Writes a record that has no effect on messages.
     pub async fn put(&mut self, kind: Kind, record: Record) -> Result<(), Error> {
-        if (kind, record.name.as_str()) == (Kind::System, secret::RECORD) {
+        if (kind, record.name.as_str()) == (Kind::System, records::SECRET) {
             self.secret = Some(record.body);
         } else {
             self.check_claim().await?;
@@ -210,7 +215,7 @@ impl<'b> Target<'b> {
 
     /// Replaces the marker with the secret, which lets nodes start.
     pub async fn commit(&self) -> Result<(), EngineError> {
-        self.change(Kind::System, secret::RECORD, Some(self.claim), self.secret.clone(), Effect::None).await.map(drop)
+        self.change(Kind::System, records::SECRET, Some(self.claim), self.secret.clone(), Effect::None).await.map(drop)
     }
 }
 

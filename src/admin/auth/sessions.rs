@@ -18,10 +18,13 @@ use crate::{
         sign_on::{Identity, SignOn, Tokens},
     },
     broker::{Engine, EngineError, Kind, Record, engine::pages::Pages},
-    connector::{ConnectorError, cluster::records, record},
+    connector::{
+        ConnectorError,
+        cluster::records::{self, CONSOLE_SESSIONS},
+        record,
+    },
 };
 
-const PREFIX: &str = "console-session/";
 const LIFETIME_MS: u64 = 8 * 3600 * 1000;
 const MAX_PER_USER: usize = 10;
 /// The expiry of a session that was ended. Its notice is the reason.
@@ -131,10 +134,10 @@ impl Sessions {
     /// The sessions that have not expired, with their IDs, newest first.
     pub async fn list(&self) -> Result<Vec<(String, Session)>, ConnectorError> {
         let mut sessions = Vec::new();
-        let mut records = Pages::new(self.broker.as_ref(), Kind::System, PREFIX);
+        let mut records = Pages::new(self.broker.as_ref(), Kind::System, CONSOLE_SESSIONS);
         while let Some(found) = records.next_record().await? {
             let session = self.decode(&found).ok().flatten().filter(|session| session.end_reason(self.broker.now_ms()).is_none());
-            sessions.extend(session.map(|session| (found.name[PREFIX.len()..].to_owned(), session)));
+            sessions.extend(session.map(|session| (found.name[CONSOLE_SESSIONS.len()..].to_owned(), session)));
         }
 
         sessions.sort_by_key(|(_, session)| Reverse(session.expires_ms));
@@ -170,7 +173,7 @@ impl Sessions {
     async fn remove_old(&self, subject: Option<&String>) -> Result<(), ConnectorError> {
         let broker = self.broker.as_ref();
         let mut own = Vec::new();
-        let mut records = Pages::new(broker, Kind::System, PREFIX);
+        let mut records = Pages::new(broker, Kind::System, CONSOLE_SESSIONS);
         while let Some(found) = records.next_record().await? {
             let Ok(session) = record::decode::<Session>(&found) else { continue };
             if session.expires_ms <= broker.now_ms() {
@@ -189,7 +192,7 @@ impl Sessions {
 
     /// Returns a session and the version of its record.
     async fn read(&self, id: &str) -> Result<Option<(Session, u64)>, ConnectorError> {
-        let Some(found) = self.broker.get(Kind::System, &format!("{PREFIX}{id}")).await? else { return Ok(None) };
+        let Some(found) = self.broker.get(Kind::System, &format!("{CONSOLE_SESSIONS}{id}")).await? else { return Ok(None) };
         Ok(self.decode(&found)?.map(|session| (session, found.version)))
     }
 
@@ -202,7 +205,7 @@ impl Sessions {
     /// Returns false if another request has changed the record.
     async fn write(&self, id: &str, version: u64, session: &Session) -> Result<bool, ConnectorError> {
         let body = record::encode(session)?;
-        match records::write(self.broker.as_ref(), &format!("{PREFIX}{id}"), version, body).await {
+        match records::write(self.broker.as_ref(), &format!("{CONSOLE_SESSIONS}{id}"), version, body).await {
             Ok(_) => Ok(true),
             Err(EngineError::Conflict(_) | EngineError::Gone) => Ok(false),
             Err(error) => Err(error.into()),
@@ -247,7 +250,7 @@ mod tests {
     async fn sessions_expire_and_are_bounded_for_each_user() {
         let rig = Rig::new().await;
         let (sessions, foreign) = (sessions(&rig, "a"), sessions(&rig, "b"));
-        let stored = async || sessions.broker.list(Kind::System, PREFIX, "", 100).await.unwrap().len();
+        let stored = async || sessions.broker.list(Kind::System, CONSOLE_SESSIONS, "", 100).await.unwrap().len();
 
         let token = sign_in(&sessions, "first").await;
         for _ in 0..2 * MAX_PER_USER {
@@ -288,7 +291,7 @@ mod tests {
         let sessions = sessions(&rig, "a");
         let expires_ms = sessions.broker.now_ms() + LIFETIME_MS;
         let stored = json!({"issuer": "a", "members": ["ann"], "csrf": "c", "expires_ms": expires_ms, "notice": null});
-        let name = format!("{PREFIX}{}", id_of("cookie"));
+        let name = format!("{CONSOLE_SESSIONS}{}", id_of("cookie"));
         records::write(sessions.broker.as_ref(), &name, records::ABSENT, record::encode(&stored).unwrap()).await.unwrap();
 
         assert_eq!(state(&sessions, "cookie").await, "valid");

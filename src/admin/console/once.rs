@@ -26,11 +26,14 @@ use super::{
 use crate::{
     admin::Admin,
     broker::{Engine, EngineError, Kind},
-    connector::{ConnectorError, cluster::records, record},
+    connector::{
+        ConnectorError,
+        cluster::records::{self, CONSOLE_FORMS},
+        record,
+    },
 };
 
 const FIELD: &str = "once";
-const PREFIX: &str = "console-form/";
 /// Outlasts every session.
 const LIFETIME_MS: u64 = 24 * 3600 * 1000;
 /// How long after the first request a repetition waits: longer than a redrive runs, and shorter than proxies usually wait.
@@ -135,7 +138,7 @@ async fn submit(context: Context, parts: Parts, next: Next) -> Response {
 fn record_name(path: &str, request: &Request) -> String {
     let mut content = form_urlencoded::Serializer::new(String::new());
     content.append_pair(path, request.field(FIELD)).extend_pairs(entered(request));
-    format!("{PREFIX}{}", hex::encode(digest::digest(&digest::SHA256, content.finish().as_bytes())))
+    format!("{CONSOLE_FORMS}{}", hex::encode(digest::digest(&digest::SHA256, content.finish().as_bytes())))
 }
 
 async fn claim(broker: &dyn Engine, name: &str) -> Result<Claim, ConnectorError> {
@@ -205,7 +208,7 @@ async fn offer_again(context: &Context, mut parts: Parts, problem: Problem) -> R
 
 /// Deletes expired records among those that follow `name`. Names are random, so every record has its turn.
 async fn sweep(broker: &dyn Engine, name: &str) -> Result<(), EngineError> {
-    for found in broker.list(Kind::System, PREFIX, name, SWEPT_RECORDS).await? {
+    for found in broker.list(Kind::System, CONSOLE_FORMS, name, SWEPT_RECORDS).await? {
         if record::decode::<Submission>(&found).is_ok_and(|old| old.started_ms + LIFETIME_MS <= broker.now_ms()) {
             records::delete(broker, &found.name, found.version).await;
         }
@@ -229,15 +232,15 @@ mod tests {
     #[tokio::test]
     async fn an_interrupted_submission_is_not_run_again_until_its_record_expires() {
         let rig = Rig::new().await;
-        let (broker, name): (Arc<dyn Engine>, _) = (rig.broker.clone(), format!("{PREFIX}b"));
+        let (broker, name): (Arc<dyn Engine>, _) = (rig.broker.clone(), format!("{CONSOLE_FORMS}b"));
         assert!(matches!(claim(broker.as_ref(), &name).await, Ok(Claim::First { .. })));
 
         rig.pass(Duration::from_millis(MAX_WAIT_MS));
-        sweep(broker.as_ref(), PREFIX).await.unwrap();
+        sweep(broker.as_ref(), CONSOLE_FORMS).await.unwrap();
         assert!(matches!(claim(broker.as_ref(), &name).await, Ok(Claim::Repeated(Outcome::Running))));
 
         rig.pass(Duration::from_millis(LIFETIME_MS));
-        sweep(broker.as_ref(), PREFIX).await.unwrap();
+        sweep(broker.as_ref(), CONSOLE_FORMS).await.unwrap();
         assert!(matches!(claim(broker.as_ref(), &name).await, Ok(Claim::First { .. })));
     }
 }

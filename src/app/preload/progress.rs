@@ -9,15 +9,13 @@ use crate::{
     app::{Error, error::broker_error},
     broker::{Engine, Kind},
     connector::{
-        cluster::records::{self, ABSENT},
+        cluster::records::{self, ABSENT, PRELOAD_PROGRESS},
         record,
     },
     settings::Config,
     tools::resource_file::{Document, History},
 };
 
-/// Backups have it, so that a start after a restore applies the changes that the file has had since.
-const RECORD: &str = "preload/progress";
 /// Each pod of a Deployment has a new name, so only the latest starts are kept.
 const MAX_STARTS: usize = 256;
 const HOST_NAME_FILES: [&str; 2] = ["/proc/sys/kernel/hostname", "/etc/hostname"];
@@ -97,7 +95,7 @@ pub(super) struct Stored {
 
 impl Stored {
     pub async fn read(broker: &dyn Engine) -> Result<Self, Error> {
-        Ok(match broker.get(Kind::System, RECORD).await? {
+        Ok(match broker.get(Kind::System, PRELOAD_PROGRESS).await? {
             Some(found) => Self { progress: record::decode(&found).map_err(broker_error)?, version: found.version },
             None => Self { progress: Progress::default(), version: ABSENT },
         })
@@ -108,7 +106,7 @@ impl Stored {
         if *progress != self.progress {
             let is_empty = *progress == Progress::default();
             let body = (!is_empty).then(|| record::encode(progress)).transpose().map_err(broker_error)?;
-            let version = broker.change(records::change(RECORD, self.version, body), Default::default()).await?;
+            let version = broker.change(records::change(PRELOAD_PROGRESS, self.version, body), Default::default()).await?;
 
             self.version = if is_empty { ABSENT } else { version };
             self.progress = progress.clone();
@@ -125,7 +123,7 @@ mod tests {
     #[test]
     fn the_record_matches_its_fixture() {
         let body = fs::read_to_string("tests/formats/preload-progress.json").unwrap();
-        let stored = Record { name: RECORD.into(), version: 1, body: body.clone().into() };
+        let stored = Record { name: PRELOAD_PROGRESS.into(), version: 1, body: body.clone().into() };
         let progress: Progress = record::decode(&stored).unwrap();
         assert_eq!(record::encode(&progress).unwrap(), body.trim_end());
     }

@@ -37,9 +37,9 @@ impl Function {
 
     pub(super) fn prefix(self) -> &'static str {
         match self {
-            Self::Pushing => "push-nodes/",
-            Self::NotPushing => "other-nodes/",
-            Self::Exporting => "export-nodes/",
+            Self::Pushing => records::PUSH_NODES,
+            Self::NotPushing => records::OTHER_NODES,
+            Self::Exporting => records::EXPORT_NODES,
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     liveness,
-    records::{self, ABSENT},
+    records::{self, ABSENT, PULSE},
 };
 use crate::{
     broker::{
@@ -29,7 +29,6 @@ use crate::{
     util::supervision::supervise,
 };
 
-const RECORD: &str = "pulse";
 const BEAT: Duration = Duration::from_secs(1);
 /// A node does not renew a pulse that another has just renewed.
 const FRESH_MS: u64 = 750;
@@ -177,7 +176,7 @@ impl Pulse {
 
     /// Adds what the other nodes have recorded.
     async fn refresh(&mut self) -> Result<(), EngineError> {
-        let found = self.broker.get(Kind::System, RECORD).await?;
+        let found = self.broker.get(Kind::System, PULSE).await?;
         let version = found.as_ref().map_or(ABSENT, |found| found.version);
         if let Some(found) = found.filter(|_| version != self.version) {
             // A corrupt record is replaced.
@@ -204,7 +203,7 @@ impl Pulse {
         }
 
         let body = record::encode(&next).map_err(|error| EngineError::Unavailable(error.to_string()))?;
-        match records::write(self.broker.as_ref(), RECORD, self.version, body).await {
+        match records::write(self.broker.as_ref(), PULSE, self.version, body).await {
             Ok(version) => self.version = version,
             // A full broker still takes extensions.
             Err(EngineError::Full(_)) => {}

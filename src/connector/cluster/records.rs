@@ -1,7 +1,10 @@
-//! The system records that each node keeps about itself. Nodes of other releases read them too.
+//! System records, in which nodes keep what is no Pub/Sub resource. Nodes of other releases read them too.
+
+mod table;
 
 use bytes::Bytes;
 
+pub use self::table::*;
 use crate::broker::{Change, Effect, Engine, EngineError, Expect, Kind, Record};
 
 const MAX_NODES: usize = 1000;

@@ -15,14 +15,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::records::{self, ABSENT};
+use super::records::{self, ABSENT, CLEAN_STOP};
 use crate::{
     broker::{Engine, EngineError, Kind},
     connector::{ConnectorError, record},
     rules::expiry::STRANDED_MS,
 };
 
-const CLEAN_STOP: &str = "clean-stop";
 /// A smaller gain of the broker's clock on this node's monotonic time is an error of measurement.
 const MIN_STEP: Duration = Duration::from_secs(5);
 

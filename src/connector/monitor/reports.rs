@@ -11,15 +11,11 @@ use crate::{
     broker::{Engine, EngineError, Event, Kind},
     connector::{
         catalog::pending_events,
-        cluster::records::{self, ABSENT},
+        cluster::records::{self, ABSENT, TRAFFIC, TRAFFIC_REQUEST},
         observer::traffic::Counts,
     },
 };
 
-/// The number is the version of the records' layout.
-const PREFIX: &str = "traffic/1/";
-/// Exists once any node keeps a history.
-const REQUEST: &str = "traffic/requested";
 /// Any reader deletes a record that is this many intervals old.
 const EXPIRY_INTERVALS: u64 = 60;
 
@@ -34,10 +30,10 @@ pub struct Batch {
 /// Resolves once another node wants reports.
 pub async fn requested(broker: &dyn Engine) {
     let mut events = broker.events();
-    while matches!(broker.get(Kind::System, REQUEST).await, Ok(None)) {
+    while matches!(broker.get(Kind::System, TRAFFIC_REQUEST).await, Ok(None)) {
         loop {
             match events.recv().await {
-                Ok(Event::RecordChanged { name, .. }) if name == REQUEST => return,
+                Ok(Event::RecordChanged { name, .. }) if name == TRAFFIC_REQUEST => return,
                 Ok(Event::Reset) | Err(RecvError::Lagged(_)) => break,
                 Err(RecvError::Closed) => return,
                 Ok(_) => {}
@@ -65,7 +61,7 @@ impl Reports {
         Self {
             events: broker.events(),
             broker,
-            name: format!("{PREFIX}{:016x}", rand::random::<u64>()),
+            name: format!("{TRAFFIC}{:016x}", rand::random::<u64>()),
             version: ABSENT,
             recent: Vec::new(),
             has_unsent: false,
@@ -99,21 +95,21 @@ impl Reports {
     pub async fn receive(&mut self) -> Result<Vec<Batch>, EngineError> {
         for event in pending_events(&mut self.events) {
             match event {
-                Event::RecordChanged { name, .. } => self.has_unread |= name.starts_with(PREFIX) && name != self.name,
+                Event::RecordChanged { name, .. } => self.has_unread |= name.starts_with(TRAFFIC) && name != self.name,
                 Event::Reset => (self.has_unread, self.has_requested) = (true, false),
                 Event::DeadLetters(_) => {}
             }
         }
         if !self.has_requested {
-            let written = records::write(self.broker.as_ref(), REQUEST, ABSENT, Bytes::from_static(b"1")).await;
+            let written = records::write(self.broker.as_ref(), TRAFFIC_REQUEST, ABSENT, Bytes::from_static(b"1")).await;
             self.has_requested = matches!(written, Ok(_) | Err(EngineError::Conflict(_)));
         }
         if !self.has_unread {
             // A node that is cut off from the broker hears of no reports either, and must not take its backlogs for unchanged.
-            self.broker.get(Kind::System, REQUEST).await?;
+            self.broker.get(Kind::System, TRAFFIC_REQUEST).await?;
             return Ok(Vec::new());
         }
-        let mut others = records::list(self.broker.as_ref(), PREFIX).await?;
+        let mut others = records::list(self.broker.as_ref(), TRAFFIC).await?;
         others.retain(|record| record.name != self.name);
         self.has_unread = false;
         let (before, mut new) = (std::mem::take(&mut self.received), Vec::new());

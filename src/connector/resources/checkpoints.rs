@@ -7,10 +7,14 @@ use serde::{Deserialize, Serialize};
 use super::Resources;
 use crate::{
     broker::{EngineError, Kind},
-    connector::{ConnectorError, cluster::records, record, retry_budget::RetryBudget},
+    connector::{
+        ConnectorError,
+        cluster::records::{self, RESTORES},
+        record,
+        retry_budget::RetryBudget,
+    },
 };
 
-const PREFIX: &str = "restores/";
 /// A restore that has not continued for this long was abandoned.
 const LIFETIME_MS: u64 = 7 * 86_400_000;
 
@@ -44,7 +48,7 @@ pub(crate) struct Claim {
 }
 
 fn record_name(run: u64) -> String {
-    format!("{PREFIX}{run:016x}")
+    format!("{RESTORES}{run:016x}")
 }
 
 fn superseded() -> ConnectorError {
@@ -96,8 +100,8 @@ impl Resources {
     /// subscription all its messages again.
     pub(in crate::connector) async fn restart_restores_of(&self, subscription: u64) -> Result<(), ConnectorError> {
         let mut retries = RetryBudget::default();
-        for found in records::list(self.broker.as_ref(), PREFIX).await? {
-            let Ok(run) = u64::from_str_radix(&found.name[PREFIX.len()..], 16) else { continue };
+        for found in records::list(self.broker.as_ref(), RESTORES).await? {
+            let Ok(run) = u64::from_str_radix(&found.name[RESTORES.len()..], 16) else { continue };
 
             while let Some((mut checkpoint, version)) = self.checkpoint(run).await?
                 && let Some(restored) = checkpoint.progress.restored.get_mut(&subscription)
@@ -133,7 +137,7 @@ impl Resources {
     }
 
     pub(super) async fn remove_abandoned_checkpoints(&self) -> Result<(), ConnectorError> {
-        for found in records::list(self.broker.as_ref(), PREFIX).await? {
+        for found in records::list(self.broker.as_ref(), RESTORES).await? {
             if record::decode::<Checkpoint>(&found)?.updated_ms + LIFETIME_MS < self.broker.cleanup_ms().await? {
                 records::delete(self.broker.as_ref(), &found.name, found.version).await;
             }

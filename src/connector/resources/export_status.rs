@@ -32,7 +32,7 @@ pub(crate) struct Status {
 }
 
 fn record_name(incarnation: u64) -> String {
-    format!("export-status/{incarnation:016x}")
+    format!("{}{incarnation:016x}", records::EXPORT_STATUS)
 }
 
 impl Resources {

@@ -12,18 +12,17 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{RECORD, Secret};
+use super::Secret;
 use crate::{
     broker::{Engine, Kind},
     connector::{
         ConnectorError,
-        cluster::records::{self, ABSENT},
+        cluster::records::{self, ABSENT, PREVIOUS_SECRET},
         record,
         supervisor::Supervisor,
     },
 };
 
-const PREVIOUS_RECORD: &str = "secret/previous";
 /// The lifetime of an access token.
 const PREVIOUS_VALID_MS: u64 = 3_600_000;
 
@@ -62,7 +61,7 @@ impl Keyring {
         let keyring = Arc::new(Self { generations: Generation::new(secret), previous: Mutex::default() });
 
         let shared = (keyring.clone(), broker.clone());
-        supervisor.follow_records(RECORD, move || {
+        supervisor.follow_records(records::SECRET, move || {
             let (keyring, broker) = shared.clone();
             async move { keyring.reconcile(broker.as_ref()).await }
         });
@@ -87,14 +86,14 @@ impl Keyring {
 
     async fn reconcile(&self, broker: &dyn Engine) -> Result<(), ConnectorError> {
         let stored = self.current().store_if_absent(broker).await?;
-        let found = broker.get(Kind::System, PREVIOUS_RECORD).await?;
+        let found = broker.get(Kind::System, PREVIOUS_SECRET).await?;
         if stored == *self.current() {
             return found.map_or(Ok(()), |found| self.accept(&record::decode(&found)?, broker));
         }
 
         let previous = StoredPrevious { secret: self.current().to_base64(), expires_ms: broker.now_ms() + PREVIOUS_VALID_MS };
         let version = found.map_or(ABSENT, |found| found.version);
-        records::write(broker, PREVIOUS_RECORD, version, record::encode(&previous)?).await?;
+        records::write(broker, PREVIOUS_SECRET, version, record::encode(&previous)?).await?;
         self.accept(&previous, broker)?;
 
         self.generations.last().next.get_or_init(|| Box::new(Generation::new(stored)));

@@ -18,10 +18,9 @@ use tokio::sync::Mutex;
 use crate::{
     auth::jwt::SigningKey,
     broker::{Change, Effect, EngineError, Expect, Kind},
-    connector::{Connector, ConnectorError, record},
+    connector::{Connector, ConnectorError, cluster::records::PUSH_KEYS, record},
 };
 
-const RECORD: &str = "push-keys";
 /// A new key is drawn when the newest is this old; Google's are about as old.
 const ROTATION_MS: u64 = 7 * 86_400_000;
 /// A new key signs only after verifiers had the time to see it: twice what they may remember the key set, see
@@ -97,7 +96,7 @@ impl Keys {
 
     fn follow(self: &Arc<Self>) {
         let keys = Arc::downgrade(self);
-        self.connector.supervisor.follow_records(RECORD, move || {
+        self.connector.supervisor.follow_records(PUSH_KEYS, move || {
             let keys = keys.upgrade();
             async move {
                 let Some(keys) = keys else { return Ok(()) };
@@ -117,7 +116,7 @@ impl Keys {
         let broker = self.connector.engine();
         for _ in 0..TRIES {
             let now_ms = self.connector.real_time_ms();
-            let (stored, expect) = match broker.get(Kind::System, RECORD).await? {
+            let (stored, expect) = match broker.get(Kind::System, PUSH_KEYS).await? {
                 Some(found) => (record::decode::<Vec<Stored>>(&found)?, Expect::Version(found.version)),
                 None => (Vec::new(), Expect::Absent),
             };
@@ -127,7 +126,7 @@ impl Keys {
                 return KeySet::read(&stored);
             }
 
-            let (kind, name, body) = (Kind::System, RECORD.to_owned(), Some(record::encode(&next)?));
+            let (kind, name, body) = (Kind::System, PUSH_KEYS.to_owned(), Some(record::encode(&next)?));
             let change = Change { kind, name, expect, body, effect: Effect::None };
             match broker
                 .change(record::preserve_unknown_fields::<Vec<Stored>>(broker.as_ref(), change).await?, Default::default())
