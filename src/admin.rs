@@ -21,6 +21,7 @@ use std::sync::{
 use opentelemetry_proto::tonic::metrics::v1::Metric;
 use parking_lot::Mutex;
 
+pub(crate) use self::api::responses;
 pub use self::auth::{Console, ConsoleOptions};
 #[cfg(test)]
 pub use self::metrics::families::markdown;

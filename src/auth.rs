@@ -42,7 +42,7 @@ pub use policy::{MEMBERS, ProjectPolicies, is_member};
 pub use quotas::{Cost, Creating};
 pub(crate) use quotas::{QuotaError, overrides::ProjectLimits};
 pub(crate) use requirements::{Requirements, parent};
-pub(crate) use review::Grant;
+pub(crate) use review::{Grant, Review};
 pub use token::GRANT;
 
 use self::{

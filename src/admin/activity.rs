@@ -41,8 +41,8 @@ pub(super) struct ActivityQuery {
     limit: Option<usize>,
 }
 
-#[derive(Serialize)]
-pub(super) struct Activity {
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Activity {
     /// `LogEntry` documents, newest first.
     pub entries: Vec<Value>,
     /// The value of `before` for the next page.

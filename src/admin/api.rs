@@ -8,6 +8,7 @@ mod activity;
 mod backup;
 mod history;
 mod message;
+pub(crate) mod responses;
 mod restore;
 mod review;
 mod sessions;
@@ -27,6 +28,7 @@ use axum::{
     routing::{delete, get, post},
 };
 use http::{HeaderValue, StatusCode, header};
+use serde::Serialize;
 use serde_json::json;
 
 pub(crate) use self::access::{Authorized, Reader, Viewer};
@@ -42,6 +44,15 @@ use crate::model::access::Permission as P;
 
 pub(super) const PREFIX: &str = "/api/v1";
 const MAX_ERROR_BYTES: usize = 64 * 1024;
+
+/// A JSON response whose fields are in alphabetical order, as the commands print them.
+struct Sorted<T>(T);
+
+impl<T: Serialize> IntoResponse for Sorted<T> {
+    fn into_response(self) -> Response {
+        Json(json!(self.0)).into_response()
+    }
+}
 
 /// The routes, relative to [`PREFIX`].
 fn declared() -> Routes {
@@ -93,5 +104,5 @@ async fn finish(response: Response) -> Response {
     let body = to_bytes(body, MAX_ERROR_BYTES).await.unwrap_or_default();
     let text = String::from_utf8_lossy(&body);
     let text = if text.is_empty() { head.status.canonical_reason().unwrap_or_default() } else { text.trim() };
-    (head, Json(json!({"error": text}))).into_response()
+    (head, Json(responses::ErrorBody { error: text.into() })).into_response()
 }

@@ -7,7 +7,12 @@ use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{Admin, access::Access, http::slots::Slots};
+use super::{
+    Admin,
+    access::Access,
+    http::slots::Slots,
+    responses::{Drained, ErrorBody, Remaining},
+};
 use crate::{
     connector::{Connector, ConnectorError, delivery::backlog::Backlog},
     model::{SubscriptionName, access::Permission},
@@ -25,7 +30,7 @@ impl Admin {
     /// Answers 200 once every message that is due is acknowledged, or 504 when that does not happen in time; both with
     /// the counts as JSON. Each look reads the counts of the broker itself, which every confirmed publish is part of.
     pub(super) async fn drained(&self, query: &str, access: &Access) -> (StatusCode, String) {
-        let fault = |text: String| (StatusCode::BAD_REQUEST, json!({"error": text}).to_string());
+        let fault = |text: String| (StatusCode::BAD_REQUEST, error_body(text));
         let (names, timeout) = match asked(query) {
             Ok(asked) => asked,
             Err(text) => return fault(text),
@@ -33,12 +38,12 @@ impl Admin {
 
         for name in &names {
             if let Err(failure) = access.require(Permission::SubscriptionsGet, name.as_str()).await {
-                return (failure.status, json!({"error": failure.text}).to_string());
+                return (failure.status, error_body(failure.text));
             }
         }
 
         let Some(_slot) = WAITS.take(access, names[0].project()) else {
-            return (StatusCode::SERVICE_UNAVAILABLE, json!({"error": "too many concurrent wait requests"}).to_string());
+            return (StatusCode::SERVICE_UNAVAILABLE, error_body("too many concurrent wait requests".into()));
         };
         let limit = Instant::now() + timeout;
         let mut backoff = BACKOFF;
@@ -57,7 +62,7 @@ impl Admin {
                     }
                 }
                 Err((status, text)) if late || status == StatusCode::NOT_FOUND => {
-                    return (status, json!({"error": text}).to_string());
+                    return (status, error_body(text));
                 }
                 Err(_) => {}
             }
@@ -81,9 +86,13 @@ fn text(drained: bool, names: &[SubscriptionName], counts: &[Backlog]) -> String
     let items = names.iter().zip(counts).map(|(name, Backlog { stats, scheduled, .. })| {
         let leased = stats.outstanding_messages;
         let waiting = stats.undelivered_messages.saturating_sub(leased);
-        json!({"subscription": name.as_str(), "waiting": waiting, "leased": leased, "scheduled": scheduled})
+        Remaining { subscription: name.to_string(), waiting, leased, scheduled: *scheduled }
     });
-    json!({"drained": drained, "subscriptions": items.collect::<Vec<_>>()}).to_string()
+    json!(Drained { drained, subscriptions: items.collect() }).to_string()
+}
+
+fn error_body(error: String) -> String {
+    json!(ErrorBody { error }).to_string()
 }
 
 /// The subscriptions and the time that a query names.

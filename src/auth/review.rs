@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{ACT_AS, Caller, Guard, caller::EVERYONE, policy::canonical, roles::MONITORING_VIEWER};
 use crate::{
@@ -13,27 +13,27 @@ use crate::{
 
 const RESOURCE_POLICY: &str = "setIamPolicy";
 
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct Review {
-    grants: BTreeSet<Grant>,
-    keys: Vec<Key>,
+    pub grants: BTreeSet<Grant>,
+    pub keys: Vec<Key>,
 }
 
-#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Grant {
     pub resource: String,
     pub role: String,
     pub member: String,
-    pub source: &'static str,
-    permissions: Vec<&'static str>,
+    pub source: String,
+    pub permissions: Vec<String>,
 }
 
-#[derive(Serialize)]
-struct Key {
-    id: String,
-    email: String,
-    created: u64,
-    expires: Option<u64>,
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Key {
+    pub id: String,
+    pub email: String,
+    pub created: u64,
+    pub expires: Option<u64>,
 }
 
 impl Guard {
@@ -72,8 +72,8 @@ impl Guard {
                     resource: resource.into(),
                     role: role.clone(),
                     member: member.clone(),
-                    source,
-                    permissions,
+                    source: source.into(),
+                    permissions: permissions.into_iter().map(str::to_owned).collect(),
                 });
             }
         };

@@ -12,10 +12,10 @@ use http::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{RequestBuilder, Response};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use super::{destination, variables::Variables};
 use crate::{
+    admin::responses::ErrorBody,
     model::{
         addresses::{ADDRESSES_PATH, Addresses},
         text::with_causes,
@@ -252,12 +252,11 @@ impl AdminClient {
             return Ok(response);
         }
         let text = response.text().await.unwrap_or_default();
-        let body: Value = serde_json::from_str(&text).unwrap_or_default();
-        let message = match body["error"].as_str() {
+        let message = match serde_json::from_str(&text).ok() {
             _ if status == StatusCode::UNAUTHORIZED && self.password.is_none() && self.tokens.is_none() => {
                 "the node requires credentials; use --key-file or --password-file, or set ADMIN_PASSWORD_FILE".to_owned()
             }
-            Some(error) => error.to_owned(),
+            Some(ErrorBody { error }) => error,
             None => format!("{} returned {status}; check that it is the admin endpoint of Landline 0.2 or later", self.base),
         };
         Err(AdminError { status: Some(status), message })

@@ -6,10 +6,11 @@ pub(super) mod diagnose;
 pub(super) mod messages;
 pub(super) mod redrive;
 pub(super) mod undo;
+mod verbatim;
 
 use clap::{Args, builder::NonEmptyStringValueParser};
-use serde_json::Value;
 
+use self::verbatim::Verbatim;
 use super::{
     CommandError, Conclusion,
     admin_client::{AdminClient, AdminError, AdminOptions, DefaultProject, escape, full_name},
@@ -112,12 +113,4 @@ pub(super) fn run(operation: &impl Operation, config: &Config) -> Result<Conclus
 
     let result = runtime.block_on(operation.run(&client));
     result.map_err(|source| CommandError::Operation { resource: name.map(str::to_owned), source })
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use http::Method;
-use serde_json::Value;
+use serde_json::json;
 
 use super::{
     CommandError,
@@ -14,7 +14,11 @@ use super::{
     },
     terminal::printable,
 };
-use crate::{settings::Config, util::stderr::note};
+use crate::{
+    admin::responses::{Drained, ErrorBody, Remaining},
+    settings::Config,
+    util::stderr::note,
+};
 
 /// Time one request waits at most; proxies and clients give up on longer ones.
 const SLICE: Duration = Duration::from_secs(20);
@@ -55,8 +59,8 @@ pub(crate) enum WaitError {
     #[error("{0}")]
     Unavailable(String),
     /// The counts of each subscription.
-    #[error("not drained in time: {0}")]
-    NotDrained(Value),
+    #[error("not drained in time: {}", json!(.0))]
+    NotDrained(Vec<Remaining>),
 }
 
 /// Comes back when everything is drained.
@@ -87,15 +91,16 @@ async fn ask(client: &AdminClient, path: &str, limit: Instant) -> Result<(), Wai
             Ok(answer) => {
                 let status = answer.status().as_u16();
                 let text = answer.text().await.unwrap_or_default();
-                let value: Value = serde_json::from_str(&text).unwrap_or_default();
-                match (status, value["error"].as_str()) {
-                    (200, _) => {
-                        warn_of_scheduled(&value);
+                let counts = serde_json::from_str::<Drained>(&text).ok().map(|response| response.subscriptions);
+                let told = serde_json::from_str::<ErrorBody>(&text).map_or(text, |body| body.error).trim().to_owned();
+                match (status, counts) {
+                    (200, counts) => {
+                        warn_of_scheduled(&counts.unwrap_or_default());
                         return Ok(());
                     }
-                    (400 | 401 | 403 | 404, told) => return Err(WaitError::Rejected(told.unwrap_or(&text).trim().to_owned())),
-                    (504, None) => WaitError::NotDrained(value["subscriptions"].clone()),
-                    (_, told) => WaitError::Unavailable(told.unwrap_or(&text).trim().to_owned()),
+                    (400 | 401 | 403 | 404, _) => return Err(WaitError::Rejected(told)),
+                    (504, Some(counts)) => WaitError::NotDrained(counts),
+                    _ => WaitError::Unavailable(told),
                 }
             }
         };
@@ -109,10 +114,8 @@ async fn ask(client: &AdminClient, path: &str, limit: Instant) -> Result<(), Wai
 }
 
 /// A subscription with scheduled messages counts as drained, but deleting it would lose them.
-fn warn_of_scheduled(response: &Value) {
-    for counts in response["subscriptions"].as_array().into_iter().flatten() {
-        if let (Some(name), Some(scheduled @ 1..)) = (counts["subscription"].as_str(), counts["scheduled"].as_u64()) {
-            note(&format!("warning: {} is not empty; scheduled messages remain: {scheduled}", printable(name)));
-        }
+fn warn_of_scheduled(counts: &[Remaining]) {
+    for Remaining { subscription, scheduled, .. } in counts.iter().filter(|counts| counts.scheduled > 0) {
+        note(&format!("warning: {} is not empty; scheduled messages remain: {scheduled}", printable(subscription)));
     }
 }

@@ -19,7 +19,7 @@ pub(crate) mod topic;
 
 use std::{sync::Arc, time::Duration};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use self::{causes::Cause, sample::Sampled};
 use super::{ConnectorConfig, operations::Operations, peers::Peers, resources::Resources};
@@ -106,9 +106,8 @@ const OVERLOADED: [&str; 4] = [
     causes::HOLDING_MEMORY.name,
 ];
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone)]
 pub(crate) struct Finding {
-    #[serde(flatten)]
     pub cause: &'static Cause,
     /// `error` or `warning`.
     pub severity: &'static str,
@@ -122,7 +121,7 @@ impl Finding {
     }
 }
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Backlog {
     pub messages: u64,
     pub bytes: u64,
@@ -134,7 +133,7 @@ pub(crate) struct Backlog {
     pub oldest_age_seconds: u64,
 }
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone)]
 pub(crate) struct Diagnosis {
     pub subscription: String,
     pub findings: Vec<Finding>,
@@ -143,7 +142,6 @@ pub(crate) struct Diagnosis {
     pub nodes: Vec<String>,
     pub unreachable_nodes: Vec<String>,
     /// Whether the evidence has anything that was taken from a message.
-    #[serde(skip)]
     pub quotes_messages: bool,
 }
 

@@ -8,25 +8,28 @@ use axum::{
 };
 use serde_json::{Value, json};
 
-use super::{ApiError, Authorized};
+use super::{
+    ApiError, Authorized, Sorted,
+    responses::{Session, Sessions},
+};
 use crate::{
     admin::{Admin, audit::finish},
     audit::method,
 };
 
-pub(super) async fn list(State(admin): State<Arc<Admin>>, _: Authorized) -> Result<Json<Value>, ApiError> {
+pub(super) async fn list(State(admin): State<Arc<Admin>>, _: Authorized) -> Result<Sorted<Sessions>, ApiError> {
     let mut sessions = Vec::new();
     for (id, session) in admin.sessions()?.list().await? {
-        sessions.push(json!({
-            "id": id,
-            "principals": session.members,
-            "display_name": session.profile.display_name,
-            "started": session.started_ms() / 1000,
-            "checked": session.checked_ms() / 1000,
-            "check_error": session.check_failure(),
-        }));
+        sessions.push(Session {
+            id,
+            started: session.started_ms() / 1000,
+            checked: session.checked_ms() / 1000,
+            check_error: session.check_failure().map(str::to_owned),
+            principals: session.members,
+            display_name: session.profile.display_name,
+        });
     }
-    Ok(Json(json!({"sessions": sessions})))
+    Ok(Sorted(Sessions { sessions }))
 }
 
 pub(super) async fn end(

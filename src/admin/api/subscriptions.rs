@@ -7,10 +7,12 @@ use axum::{
     extract::{Path, Query, State},
 };
 use serde::Deserialize;
-use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{ApiError, Authorized, Reader, Viewer, message};
+use super::{
+    ApiError, Authorized, Reader, Sorted, Viewer, message,
+    responses::{Finding, Messages, SubscriptionDiagnosis},
+};
 use crate::{
     admin::{
         Admin,
@@ -19,7 +21,7 @@ use crate::{
     },
     audit::method,
     connector::{
-        diagnosis::Consumers,
+        diagnosis::{Consumers, Diagnosis},
         peek::MAX_FOUND,
         replay::{Destination, Redriven},
         selector::{Criteria, Selector},
@@ -35,15 +37,17 @@ pub(super) async fn diagnosis(
     State(admin): State<Arc<Admin>>,
     viewer: Viewer,
     Path((project, id)): ResourcePath,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Sorted<SubscriptionDiagnosis>, ApiError> {
     let Viewer { connector, access, operator, peer } = viewer;
     let name = SubscriptionName::new(&project, &id)?;
-    let mut diagnosis = json!(diagnose(&admin, &connector, operator.as_ref(), peer, &name).await?);
+    let Diagnosis { subscription, findings, backlog, consumers, nodes, unreachable_nodes, .. } =
+        diagnose(&admin, &connector, operator.as_ref(), peer, &name).await?;
+    let findings = findings.into_iter().map(Finding::from).collect();
 
     let entry = connector.resources.subscription(&name).await?;
     let is_related = |other: &str| other == project || other == entry.subscription.topic.project();
-    diagnosis["storage"] = json!(storage::list_if_short(&admin, &connector, &access, &is_related).await);
-    Ok(Json(diagnosis))
+    let storage = storage::list_if_short(&admin, &connector, &access, &is_related).await;
+    Ok(Sorted(SubscriptionDiagnosis { subscription, findings, backlog, consumers, nodes, unreachable_nodes, storage }))
 }
 
 pub(super) async fn consumers(viewer: Viewer, Path((project, id)): ResourcePath) -> Result<Json<Consumers>, ApiError> {
@@ -67,7 +71,7 @@ pub(super) async fn messages(
     Reader(caller): Reader,
     Path((project, id)): ResourcePath,
     Query(search): Query<Search>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Sorted<Messages>, ApiError> {
     let name = SubscriptionName::new(&project, &id)?;
     let Search { from, limit, contains, filter, ordering_key, message_id } = search;
     let limit = limit.unwrap_or(DEFAULT_LIMIT);
@@ -83,7 +87,7 @@ pub(super) async fn messages(
     for peeked in &found.messages {
         messages.push(message::peeked(&caller, peeked, &schedule).await);
     }
-    Ok(Json(json!({"messages": messages, "next": found.next, "scanned": found.scanned})))
+    Ok(Sorted(Messages { messages, next: found.next, scanned: found.scanned }))
 }
 
 /// Unknown fields are rejected, because a misspelled criterion would select every message.

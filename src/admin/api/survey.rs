@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use axum::{
-    Extension, Json,
+    Extension,
     extract::{Query, State},
 };
 use serde::Deserialize;
-use serde_json::{Value, json};
 
-use super::{ApiError, Viewer};
+use super::{
+    ApiError, Sorted, Viewer,
+    responses::{Finding, Installation, Nodes, Problem, Quota, Storage, SubscriptionStatus, Survey, TopicFindings},
+};
 use crate::{
     admin::{
         Admin,
@@ -21,39 +23,42 @@ use crate::{
     model::access::Permission,
 };
 
-pub(super) async fn diagnosis(State(admin): State<Arc<Admin>>, viewer: Viewer) -> Result<Json<Value>, ApiError> {
+pub(super) async fn diagnosis(State(admin): State<Arc<Admin>>, viewer: Viewer) -> Result<Sorted<Survey>, ApiError> {
     let visible = viewer.access.visible("subscriptions");
     let (mut items, survey) = admin.surveys.complete(&viewer.connector, &visible).await?;
     let checked = items.len();
     items.retain(|item| survey.state(item).needs_attention());
     items.sort_by_key(|item| survey.state(item));
     let subscriptions = items.iter().filter_map(|item| {
-        let mut entry = json!(**survey.status(item)?);
-        entry["subscription"] = item.summary.name.as_str().into();
-        entry["backlog_messages"] = item.stats.as_ref().map(|stats| stats.undelivered_messages).into();
-        entry["scheduled_messages"] = item.stats.as_ref().map(|_| item.scheduled).into();
-        Some(entry)
+        let status = survey.status(item)?;
+        Some(SubscriptionStatus {
+            subscription: item.summary.name.to_string(),
+            state: status.state,
+            findings: status.findings.iter().map(Problem::from).collect(),
+            consumer_count: status.consumer_count,
+            backlog_messages: item.stats.as_ref().map(|stats| stats.undelivered_messages),
+            scheduled_messages: item.stats.as_ref().map(|_| item.scheduled),
+        })
     });
     let subscriptions: Vec<_> = subscriptions.collect();
     let storage = storage::list_if_short(&admin, &viewer.connector, &viewer.access, &|_| true).await;
-    let nodes = if viewer.access.sees_installation() { &survey.nodes[..] } else { &[] };
-    Ok(Json(json!({
-        "checked": checked,
-        "may_list": !visible.is_empty(),
-        "incomplete": survey.pending.len(),
-        "subscriptions": subscriptions,
-        "topics": topics_with_findings(&viewer.connector, &viewer.access.visible("topics")),
-        "quotas": admin.quotas(&survey.quotas, &visible),
-        "storage": storage,
-        "nodes": nodes,
-    })))
+    Ok(Sorted(Survey {
+        checked,
+        may_list: !visible.is_empty(),
+        incomplete: survey.pending.len(),
+        subscriptions,
+        topics: topics_with_findings(&viewer.connector, &viewer.access.visible("topics")),
+        quotas: admin.quotas(&survey.quotas, &visible).into_iter().map(Quota::from).collect(),
+        storage,
+        nodes: if viewer.access.sees_installation() { survey.nodes } else { Vec::new() },
+    }))
 }
 
-fn topics_with_findings(connector: &Connector, visible: &Visible) -> Vec<Value> {
+fn topics_with_findings(connector: &Connector, visible: &Visible) -> Vec<TopicFindings> {
     let topics: Vec<_> = connector.monitor.inventory.resources().topics.values().cloned().collect();
     let entry = |summary: &Arc<TopicSummary>| {
-        let findings = topic::findings(&summary.settings);
-        (!findings.is_empty()).then(|| json!({"topic": summary.name.as_str(), "findings": findings}))
+        let findings: Vec<_> = topic::findings(&summary.settings).into_iter().map(Finding::from).collect();
+        (!findings.is_empty()).then(|| TopicFindings { topic: summary.name.to_string(), findings })
     };
     topics.iter().filter(|summary| visible.contains(summary.name.project())).filter_map(entry).collect()
 }
@@ -64,7 +69,7 @@ pub(super) struct Selection {
     project: Option<String>,
 }
 
-pub(super) async fn storage(viewer: Viewer, Query(selection): Query<Selection>) -> Result<Json<Value>, ApiError> {
+pub(super) async fn storage(viewer: Viewer, Query(selection): Query<Selection>) -> Result<Sorted<Storage>, ApiError> {
     if let Some(project) = &selection.project {
         for permission in [Permission::SubscriptionsList, Permission::SubscriptionsGet] {
             viewer.access.require(permission, &format!("projects/{project}")).await?;
@@ -72,18 +77,18 @@ pub(super) async fn storage(viewer: Viewer, Query(selection): Query<Selection>) 
     }
 
     let is_selected = |project: &str| selection.project.as_ref().is_none_or(|selected| selected == project);
-    Ok(Json(json!({
-        "storage": storage::list(&viewer.connector, &viewer.access, &is_selected).await?,
-        "may_list": !viewer.access.visible("subscriptions").is_empty(),
-    })))
+    Ok(Sorted(Storage {
+        storage: storage::list(&viewer.connector, &viewer.access, &is_selected).await?,
+        may_list: !viewer.access.visible("subscriptions").is_empty(),
+    }))
 }
 
 /// Unlike the other routes, it responds before the broker has been opened.
-pub(super) async fn installation(State(admin): State<Arc<Admin>>, operator: Option<Extension<Operator>>) -> Json<Value> {
+pub(super) async fn installation(State(admin): State<Arc<Admin>>, operator: Option<Extension<Operator>>) -> Sorted<Installation> {
     let access = Operator::access_of(operator.as_deref());
-    Json(json!({"findings": admin.diagnose_installation(&access, FULL_WAIT).await}))
+    Sorted(Installation { findings: admin.diagnose_installation(&access, FULL_WAIT).await })
 }
 
-pub(super) async fn nodes(viewer: Viewer) -> Result<Json<Value>, ApiError> {
-    Ok(Json(json!({"nodes": viewer.connector.diagnostics.observations().await?.nodes})))
+pub(super) async fn nodes(viewer: Viewer) -> Result<Sorted<Nodes>, ApiError> {
+    Ok(Sorted(Nodes { nodes: viewer.connector.diagnostics.observations().await?.nodes }))
 }

@@ -11,11 +11,11 @@ use axum::{
 use futures::{StreamExt, stream};
 use http::{HeaderMap, StatusCode};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::{ApiError, Reader, Viewer, message};
+use super::{ApiError, Reader, Viewer, message, responses::TailEvent};
 use crate::{
     admin::{
         Admin, auth,
@@ -94,16 +94,16 @@ async fn open(
         let mut feed = feed?;
         Some(match feed.next().await {
             Ok(lines) => (lines, Some(feed)),
-            Err(error) => (line(&json!({"type": "error", "error": error.text})), None),
+            Err(error) => (line(&TailEvent::Error { error: error.text }), None),
         })
     });
-    let lines = stream::iter([line(&json!({"type": "ready"})) + &first]).chain(rest);
+    let lines = stream::iter([line(&TailEvent::Ready) + &first]).chain(rest);
     let headers = [("content-type", "application/x-ndjson"), ("x-accel-buffering", "no")];
     Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
 }
 
-fn line(event: &Value) -> String {
-    format!("{event}\n")
+fn line(event: &TailEvent) -> String {
+    format!("{}\n", json!(event))
 }
 
 struct Feed {
@@ -140,20 +140,20 @@ impl Feed {
                 return Ok(lines);
             }
         }
-        Ok(line(&json!({"type": "heartbeat"})))
+        Ok(line(&TailEvent::Heartbeat))
     }
 
     async fn poll(&mut self) -> Result<String, ApiError> {
         let (batch, mut lines) = (self.tail.poll().await?, String::new());
         for (publish_time_ms, id, message) in &batch.messages {
             let message = message::published(&self.caller, &id.to_string(), *publish_time_ms, message).await;
-            lines += &line(&json!({"type": "message", "message": message}));
+            lines += &line(&TailEvent::Message { message: Box::new(message) });
         }
         if batch.skipped > 0 {
-            lines += &line(&json!({"type": "skipped", "count": batch.skipped}));
+            lines += &line(&TailEvent::Skipped { count: batch.skipped });
         }
         for node in batch.unreachable_nodes.iter().filter(|node| !self.unreachable_nodes.contains(node)) {
-            lines += &line(&json!({"type": "unreachable", "node": node}));
+            lines += &line(&TailEvent::Unreachable { node: node.clone() });
         }
         self.unreachable_nodes = batch.unreachable_nodes;
         Ok(lines)

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Json,
-    extract::{Path, State},
-};
-use serde_json::{Value, json};
+use axum::extract::{Path, State};
 
-use super::{ApiError, Viewer};
+use super::{
+    ApiError, Sorted, Viewer,
+    responses::{ExpiringSubscription, Expiry, Finding, Quota, TopicDiagnosis},
+};
 use crate::{
     admin::{
         Admin,
@@ -24,7 +23,7 @@ pub(super) async fn diagnosis(
     State(admin): State<Arc<Admin>>,
     Viewer { connector, access, .. }: Viewer,
     Path((project, id)): Path<(String, String)>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Sorted<TopicDiagnosis>, ApiError> {
     let name = TopicName::new(&project, &id)?;
     let (stored, _) = connector.resources.read_stored_topic(&name).await?;
     let forecast = connector.resources.forecast_expiry(&stored).await?;
@@ -37,31 +36,31 @@ pub(super) async fn diagnosis(
     let mut quotas = admin.quotas(&admin.surveys.recent(&connector).await.quotas, &visible);
     quotas.retain(|status| status.project == project && status.kind.is_storage());
 
-    Ok(Json(json!({
-        "topic": name.as_str(),
-        "findings": findings,
-        "expiry": forecast.map(|forecast| expiry(forecast, visible.contains(&project))),
-        "quotas": quotas,
-        "storage": storage::list_if_short(&admin, &connector, &access, &|other| other == project).await,
-    })))
+    Ok(Sorted(TopicDiagnosis {
+        topic: name.to_string(),
+        findings: findings.into_iter().map(Finding::from).collect(),
+        expiry: forecast.map(|forecast| expiry(forecast, visible.contains(&project))),
+        quotas: quotas.into_iter().map(Quota::from).collect(),
+        storage: storage::list_if_short(&admin, &connector, &access, &|other| other == project).await,
+    }))
 }
 
-fn expiry(Forecast { expiry, subscriptions, disturbed_ms, .. }: Forecast, is_visible: bool) -> Value {
+fn expiry(Forecast { expiry, subscriptions, disturbed_ms, .. }: Forecast, is_visible: bool) -> Expiry {
     let listed = subscriptions.iter().take(if is_visible { MAX_LISTED } else { 0 }).map(|(name, last, deadline_ms)| {
-        json!({
-            "subscription": name.as_str(),
-            "in_use": last.is_open,
-            "last_use_time": timestamp(last.used_ms),
-            "expire_time": deadline_ms.and_then(timestamp),
-        })
+        ExpiringSubscription {
+            subscription: name.to_string(),
+            in_use: last.is_open,
+            last_use_time: timestamp(last.used_ms),
+            expire_time: deadline_ms.and_then(timestamp),
+        }
     });
     let listed: Vec<_> = listed.collect();
 
-    json!({
-        "after_seconds": expiry.period_ms / 1000,
-        "prefix": expiry.prefix,
-        "restart_time": timestamp(disturbed_ms).filter(|_| disturbed_ms > expiry.since_ms),
-        "omitted": subscriptions.len() - listed.len(),
-        "subscriptions": listed,
-    })
+    Expiry {
+        after_seconds: expiry.period_ms / 1000,
+        prefix: expiry.prefix,
+        restart_time: timestamp(disturbed_ms).filter(|_| disturbed_ms > expiry.since_ms),
+        omitted: subscriptions.len() - listed.len(),
+        subscriptions: listed,
+    }
 }

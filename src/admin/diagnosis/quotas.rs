@@ -3,7 +3,6 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use bytesize::ByteSize;
-use serde::Serialize;
 
 use crate::{
     admin::{Admin, access::Visible},
@@ -22,7 +21,6 @@ const SUBSCRIBERS: &str = "subscriber_stored_percent";
 /// Resources of such projects that a summary names.
 const MAX_NAMED: usize = 5;
 
-#[derive(Serialize)]
 pub(crate) struct QuotaStatus {
     pub project: String,
     pub quota: &'static str,
@@ -33,7 +31,6 @@ pub(crate) struct QuotaStatus {
     pub refusals: u64,
     pub state: State,
     pub summary: String,
-    #[serde(skip)]
     pub kind: Quota,
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     admin::{Admin, access::Access},
@@ -17,7 +17,7 @@ use crate::{
     recovery::undo::protocol::format_id,
 };
 
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct ProjectStorage {
     pub project: String,
     pub holders: Vec<ListedHolder>,
@@ -26,7 +26,7 @@ pub(crate) struct ProjectStorage {
     pub unmeasured: usize,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct ListedHolder {
     pub kind: HolderKind,
     pub name: String,
@@ -39,7 +39,7 @@ pub(crate) struct ListedHolder {
     pub last_use_time: Option<String>,
     pub command: String,
     /// What the command loses besides the messages of an application.
-    pub warning: Option<&'static str>,
+    pub warning: Option<String>,
 }
 
 /// `None` for 0, which stands for an unknown time.
@@ -69,7 +69,7 @@ impl From<Holder> for ListedHolder {
             in_use: last_use.map(|last| last.is_open),
             last_use_time: last_use.and_then(|last| timestamp(last.used_ms)),
             command,
-            warning: is_audit_log.then_some("That discards the audit log. Save it first with `landline audit --json`."),
+            warning: is_audit_log.then(|| "That discards the audit log. Save it first with `landline audit --json`.".into()),
         }
     }
 }

@@ -2,10 +2,12 @@
 
 use clap::Args;
 use http::Method;
-use serde_json::Value;
 
-use super::{AdminClient, AdminOptions, Conclusion, Operation, OperationError, escape, items, print, text};
-use crate::cli::keys::describe_times;
+use super::{AdminClient, AdminOptions, Conclusion, Operation, OperationError, Verbatim, escape, print};
+use crate::{
+    auth::{Grant, Review},
+    cli::keys::describe_times,
+};
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Access {
@@ -28,20 +30,20 @@ impl Operation for Access {
 
     async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let query: Vec<_> = self.principals.iter().map(|principal| format!("principal={}", escape(principal))).collect();
-        let review: Value = client.json(client.request(Method::GET, &format!("/api/v1/access?{}", query.join("&")))).await?;
+        let review: Verbatim<Review> =
+            client.json(client.request(Method::GET, &format!("/api/v1/access?{}", query.join("&")))).await?;
 
-        print(&if self.json { vec![review.to_string()] } else { render(&review) })?;
+        print(&review.lines(self.json, render))?;
         Ok(Conclusion::Success)
     }
 }
 
-fn render(review: &Value) -> Vec<String> {
+fn render(review: &Review) -> Vec<String> {
     let mut lines = Vec::new();
-    for grant in items(&review["grants"]) {
-        let [resource, role, member, source] = ["resource", "role", "member", "source"].map(|field| text(&grant[field]));
+    for Grant { resource, role, member, source, permissions } in &review.grants {
         lines.push(format!("{resource}: {role}, granted to {member} by {source}"));
 
-        let permissions: Vec<_> = items(&grant["permissions"]).iter().filter_map(|name| text(name).rsplit_once('.')).collect();
+        let permissions: Vec<_> = permissions.iter().filter_map(|name| name.rsplit_once('.')).collect();
         for group in permissions.chunk_by(|a, b| a.0 == b.0) {
             lines.push(format!("  {}: {}", group[0].0, group.iter().map(|(_, verb)| *verb).collect::<Vec<_>>().join(", ")));
         }
@@ -50,9 +52,9 @@ fn render(review: &Value) -> Vec<String> {
         lines.push("No roles are granted.".into());
     }
 
-    for key in items(&review["keys"]) {
-        let times = describe_times(key["created"].as_u64().unwrap_or_default(), key["expires"].as_u64());
-        lines.push(format!("Key {} of {}: {times}", text(&key["id"]), text(&key["email"])));
+    for key in &review.keys {
+        let times = describe_times(key.created, key.expires);
+        lines.push(format!("Key {} of {}: {times}", key.id, key.email));
     }
     lines
 }

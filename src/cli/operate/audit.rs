@@ -4,8 +4,8 @@ use clap::{Args, builder::NonEmptyStringValueParser};
 use http::Method;
 use serde_json::Value;
 
-use super::{AdminClient, AdminOptions, Conclusion, Operation, OperationError, escape, items, print};
-use crate::{audit::summary::Summary, connector::peek::MAX_FOUND};
+use super::{AdminClient, AdminOptions, Conclusion, Operation, OperationError, escape, print};
+use crate::{admin::responses::Activity, audit::summary::Summary, connector::peek::MAX_FOUND};
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Audit {
@@ -43,14 +43,12 @@ impl Operation for Audit {
         while remaining > 0 {
             let path =
                 format!("/api/v1/activity?resource={resource}&project={project}&limit={}{before}", remaining.min(MAX_FOUND));
-            let page: Value = client.json(client.request(Method::GET, &path)).await?;
-            let lines: Vec<_> = items(&page["entries"]).iter().map(|entry| self.line(entry)).collect();
-            if !print(&lines)? || page["next"].is_null() {
-                break;
-            }
+            let page: Activity = client.json(client.request(Method::GET, &path)).await?;
+            let lines: Vec<_> = page.entries.iter().map(|entry| self.line(entry)).collect();
+            let (true, Some(next)) = (print(&lines)?, page.next) else { break };
 
             remaining = remaining.saturating_sub(lines.len());
-            before = format!("&before={}", page["next"]);
+            before = format!("&before={next}");
         }
         Ok(Conclusion::Success)
     }

@@ -1,5 +1,6 @@
 //! `landline diagnose`.
 
+mod examined;
 mod storage;
 
 use std::{pin::pin, time::Duration};
@@ -7,13 +8,21 @@ use std::{pin::pin, time::Duration};
 use clap::Args;
 use futures::future::maybe_done;
 use http::{Method, StatusCode};
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
+use self::examined::Examined;
 use super::{
-    AdminClient, AdminError, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, escape, items, print,
-    resource_path, text,
+    AdminClient, AdminError, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, Verbatim, escape, print,
+    resource_path,
 };
-use crate::connector::diagnosis::{causes, installation::NodeFinding, status::State};
+use crate::{
+    admin::responses::{Finding, Installation, Problem, Quota, Storage, SubscriptionDiagnosis, Survey, TopicDiagnosis},
+    connector::{
+        diagnosis::{causes, installation::NodeFinding, status::State},
+        observer::activity::{Consumer, ConsumerKind},
+    },
+};
 
 const MAX_LISTED_CONSUMERS: usize = 20;
 /// How much longer the subscriptions are waited for, once the broker is known to be unavailable.
@@ -55,26 +64,27 @@ impl Operation for Diagnose {
             () = &mut examine => check.await,
         };
 
-        let has_failed = installation.iter().any(|finding| finding["severity"] == "error");
-        if installation.iter().any(|finding| finding["cause"] == causes::BROKER_UNAVAILABLE.name) {
+        let has_failed = installation.iter().any(|finding| finding.parsed.severity == State::Error);
+        if installation.iter().any(|finding| finding.parsed.cause == causes::BROKER_UNAVAILABLE.name) {
             let _ = tokio::time::timeout(WAIT_WITHOUT_BROKER, &mut examine).await;
         } else {
             examine.as_mut().await;
         }
 
-        let mut result = match examine.take_output() {
+        let unexamined = |reason: String| Verbatim { json: json!({"unexamined": reason}), parsed: Examined::Nothing(reason) };
+        let Verbatim { parsed: examined, mut json } = match examine.take_output() {
             Some(Ok(result)) => result,
             Some(Err(error)) if !has_failed || error.status.is_some_and(|status| status.is_client_error()) => {
                 return Err(error.into());
             }
-            Some(Err(error)) => json!({"unexamined": error.message}),
-            None => json!({"unexamined": "The broker did not respond."}),
+            Some(Err(error)) => unexamined(error.message),
+            None => unexamined("The broker did not respond.".into()),
         };
-        result["installation"] = installation.into();
+        json["installation"] = installation.iter().map(|finding| finding.json.clone()).collect();
 
-        let has_findings = ["findings", "subscriptions", "topics"].iter().any(|field| !items(&result[field]).is_empty());
-        let is_healthy = !has_failed && !has_findings && !has_exceeded_quota(&result);
-        print(&if self.json { vec![result.to_string()] } else { self.render(&result, is_healthy) })?;
+        let is_healthy = !has_failed && !examined.has_problem();
+        let installation = installation.into_iter().map(|finding| finding.parsed).collect();
+        print(&if self.json { vec![json.to_string()] } else { self.render(installation, examined, is_healthy) })?;
         Ok(if is_healthy { Conclusion::Success } else { Conclusion::ProblemFound })
     }
 }
@@ -93,81 +103,82 @@ impl Diagnose {
         self.storage && self.name.is_none()
     }
 
-    async fn examine(&self, client: &AdminClient, path: &str) -> Result<Value, AdminError> {
-        let get = |path: String| client.json::<Value>(client.request(Method::GET, &path));
-
+    async fn examine(&self, client: &AdminClient, path: &str) -> Result<Verbatim<Examined>, AdminError> {
         let project = path.split('/').nth(4).map(str::to_owned).or_else(|| self.project.given().map(escape));
         let storage_path = format!("/api/v1/storage{}", project.map(|project| format!("?project={project}")).unwrap_or_default());
         if self.is_list_only() {
-            return get(storage_path).await;
+            return Ok(get(client, &storage_path).await?.map(Examined::Storage));
         }
 
         let topic_path = self.name.as_ref().and_then(|name| resource_path(&self.project.qualify(name), "topics").ok());
         let may_be_topic = |error: &AdminError| matches!(error.status, Some(StatusCode::NOT_FOUND | StatusCode::FORBIDDEN));
-        let mut result = match (get(format!("{path}/diagnosis")).await, topic_path) {
+        let mut result = match (diagnosis(client, path).await, topic_path) {
             (Err(error), Some(topic_path)) if may_be_topic(&error) && topic_path != path => {
-                get(format!("{topic_path}/diagnosis")).await.map_err(|_| error)?
+                diagnosis(client, &topic_path).await.map_err(|_| error)?
             }
             (result, _) => result?,
         };
 
         if self.storage {
-            result["storage"] = get(storage_path).await?["storage"].take();
+            let mut list: Verbatim<Storage> = get(client, &storage_path).await?;
+            result.json["storage"] = list.json["storage"].take();
+            if let Some(storage) = result.parsed.storage_mut() {
+                *storage = list.parsed.storage;
+            }
         }
         Ok(result)
     }
 
     /// The findings about the broker and the nodes. For one subscription, only those that can affect it.
-    async fn installation(&self, client: &AdminClient) -> Vec<Value> {
-        match client.json::<Value>(client.request(Method::GET, "/api/v1/installation")).await {
+    async fn installation(&self, client: &AdminClient) -> Vec<Verbatim<NodeFinding>> {
+        match get::<Installation<Verbatim<NodeFinding>>>(client, "/api/v1/installation").await {
             Ok(response) => {
-                let applies = |finding: &&Value| self.name.is_none() || finding["affects_clients"] == true;
-                items(&response["findings"]).iter().filter(applies).cloned().collect()
+                let applies = |finding: &Verbatim<NodeFinding>| self.name.is_none() || finding.parsed.affects_clients;
+                response.parsed.findings.into_iter().filter(applies).collect()
             }
             Err(error) => {
                 let summary = "The broker and the nodes could not be examined.";
-                vec![json!(NodeFinding::new(causes::NODE_NOT_EXAMINED, State::Unknown, summary, vec![error.message]))]
+                let finding = NodeFinding::new(causes::NODE_NOT_EXAMINED, State::Unknown, summary, vec![error.message]);
+                vec![Verbatim { json: json!(finding), parsed: finding }]
             }
         }
     }
 
-    fn render(&self, result: &Value, is_healthy: bool) -> Vec<String> {
+    fn render(&self, installation: Vec<NodeFinding>, mut examined: Examined, is_healthy: bool) -> Vec<String> {
+        let is_complete = examined.is_complete() && installation.iter().all(|finding| finding.severity != State::Unknown);
         let mut lines = Vec::new();
-        for finding in items(&result["installation"]) {
-            lines.extend(explain(finding));
+        for finding in installation {
+            lines.extend(explain(&finding.into()));
             lines.push(String::new());
         }
 
-        if let Some(reason) = result["unexamined"].as_str() {
-            let subject = if self.name.is_some() { "the subscription" } else { "the subscriptions" };
-            lines.push(format!("The state of {subject} is unknown: {reason}"));
-            return lines;
+        match &examined {
+            Examined::Nothing(reason) => {
+                let subject = if self.name.is_some() { "the subscription" } else { "the subscriptions" };
+                lines.push(format!("The state of {subject} is unknown: {reason}"));
+                return lines;
+            }
+            Examined::All(Survey { may_list: false, .. }) | Examined::Storage(Storage { may_list: false, .. }) => {
+                lines.push("You may not list the subscriptions of any project, so their state and storage are unknown.".into());
+                lines.push("Ask someone who has roles/pubsub.viewer on the project to run this command.".into());
+                return lines;
+            }
+            Examined::All(survey) => lines.extend(render_all(survey)),
+            Examined::Subscription(diagnosis) => lines.extend(render(diagnosis)),
+            Examined::Topic(diagnosis) => lines.extend(render_topic(diagnosis)),
+            Examined::Storage(_) => {}
         }
+        lines.extend((is_healthy && self.name.is_some()).then(String::new));
 
-        if result["may_list"] == false {
-            lines.push("You may not list the subscriptions of any project, so their state and storage are unknown.".into());
-            lines.push("Ask someone who has roles/pubsub.viewer on the project to run this command.".into());
-            return lines;
-        }
-
-        if result["topic"].is_string() {
-            lines.extend(render_topic(result));
-            lines.extend(is_healthy.then(String::new));
-        } else if self.name.is_some() {
-            lines.extend(render(result));
-            lines.extend(is_healthy.then(String::new));
-        } else if !self.is_list_only() {
-            lines.extend(render_all(result));
-        }
-
-        let has_quota_advice = items(&result["quotas"]).iter().any(|quota| quota["state"] != "ok");
+        let has_quota_advice = examined.quotas().iter().any(|quota| quota.state != State::Ok);
         if is_healthy && !has_quota_advice && !self.is_list_only() {
             let unknown = "No problem was found, but the state of what could not be examined is unknown.";
-            lines.push(if is_complete(result) { "No problems found." } else { unknown }.into());
+            lines.push(if is_complete { "No problems found." } else { unknown }.into());
         }
 
-        lines.extend(items(&result["storage"]).iter().flat_map(storage::holders));
-        if self.storage && items(&result["storage"]).is_empty() {
+        let projects = examined.storage_mut().map(std::mem::take).unwrap_or_default();
+        lines.extend(projects.iter().flat_map(storage::holders));
+        if self.storage && projects.is_empty() {
             let scope =
                 self.project.given().map_or("the projects that you may see".into(), |project| format!("project {project}"));
             lines.push(format!("No backlog, retention, snapshot or undo holds a message in {scope}."));
@@ -176,61 +187,63 @@ impl Diagnose {
     }
 }
 
-/// Whether every node and every subscription was examined.
-fn is_complete(result: &Value) -> bool {
-    items(&result["installation"]).iter().all(|finding| finding["severity"] != "unknown")
-        && items(&result["nodes"]).iter().all(|node| node.is_string() || !node["consumer_count"].is_null())
-        && items(&result["unreachable_nodes"]).is_empty()
-        && result["incomplete"].as_u64().unwrap_or_default() == 0
+async fn get<T: DeserializeOwned>(client: &AdminClient, path: &str) -> Result<Verbatim<T>, AdminError> {
+    client.json(client.request(Method::GET, path)).await
 }
 
-fn has_exceeded_quota(result: &Value) -> bool {
-    items(&result["quotas"]).iter().any(|quota| quota["state"] == "error")
+/// The diagnosis of the topic, the subscription or the installation that has this API path.
+async fn diagnosis(client: &AdminClient, path: &str) -> Result<Verbatim<Examined>, AdminError> {
+    let route = format!("{path}/diagnosis");
+    Ok(match path.split('/').nth(3) {
+        Some("topics") => get(client, &route).await?.map(Examined::Topic),
+        Some(_) => get(client, &route).await?.map(Examined::Subscription),
+        None => get(client, &route).await?.map(Examined::All),
+    })
 }
 
-fn render_all(result: &Value) -> Vec<String> {
-    let (subscriptions, mut lines) = (items(&result["subscriptions"]), Vec::new());
-    for entry in items(&result["topics"]) {
-        lines.push(text(&entry["topic"]).into());
-        lines.extend(items(&entry["findings"]).iter().flat_map(explain).map(|line| format!("  {line}")));
+fn render_all(survey: &Survey) -> Vec<String> {
+    let (subscriptions, mut lines) = (&survey.subscriptions, Vec::new());
+    for entry in &survey.topics {
+        lines.push(entry.topic.clone());
+        lines.extend(entry.findings.iter().flat_map(explain).map(|line| format!("  {line}")));
         lines.push(String::new());
     }
     for entry in subscriptions {
-        let backlog = entry["backlog_messages"].as_u64().map_or_else(|| "unknown".into(), |messages| messages.to_string());
-        lines.push(format!("{} (backlog: {backlog}, consumers: {})", text(&entry["subscription"]), entry["consumer_count"]));
-        lines.extend(items(&entry["findings"]).iter().map(|finding| format!("  {}", headline(finding))));
+        let backlog = entry.backlog_messages.map_or_else(|| "unknown".into(), |messages| messages.to_string());
+        lines.push(format!("{} (backlog: {backlog}, consumers: {})", entry.subscription, entry.consumer_count));
+        lines.extend(entry.findings.iter().map(|problem| format!("  {}", headline(problem))));
         lines.push(String::new());
     }
-    lines.extend(quota_warnings(result));
-    for node in items(&result["nodes"]).iter().filter(|node| node["consumer_count"].is_null()) {
-        let reason = node["version"].as_str().map_or_else(|| "did not reply".into(), |version| format!("runs release {version}"));
-        lines.push(format!("Node {} {reason}, so its consumers and errors may be missing.", text(&node["id"])));
+    lines.extend(quota_warnings(&survey.quotas));
+    for node in survey.nodes.iter().filter(|node| node.consumer_count.is_none()) {
+        let reason = node.version.as_ref().map_or_else(|| "did not reply".into(), |version| format!("runs release {version}"));
+        lines.push(format!("Node {} {reason}, so its consumers and errors may be missing.", node.id));
     }
-    if result["incomplete"] != 0 {
-        lines.push(format!("Subscriptions whose messages could not be examined: {}.", result["incomplete"]));
+    if survey.incomplete != 0 {
+        lines.push(format!("Subscriptions whose messages could not be examined: {}.", survey.incomplete));
     }
-    let errors = subscriptions.iter().filter(|entry| entry["state"] == "error").count();
+    let errors = subscriptions.iter().filter(|entry| entry.state == State::Error).count();
     let warnings = subscriptions.len() - errors;
-    lines.push(format!("Subscriptions checked: {}. In error: {errors}. With warnings: {warnings}.", result["checked"]));
+    lines.push(format!("Subscriptions checked: {}. In error: {errors}. With warnings: {warnings}.", survey.checked));
     if !subscriptions.is_empty() {
         lines.push("Run `landline diagnose SUBSCRIPTION` for the evidence and the remedy.".into());
-    } else if items(&result["quotas"]).iter().any(|quota| quota["state"] != "ok") {
+    } else if survey.quotas.iter().any(|quota| quota.state != State::Ok) {
         lines.push("Reduce the usage, or raise the limit under `quotas` in AUTH_POLICY_FILE.".into());
     }
     lines
 }
 
-fn quota_warnings(result: &Value) -> impl Iterator<Item = String> {
-    let quotas = items(&result["quotas"]).iter().filter(|quota| quota["state"] != "ok");
-    quotas.map(|quota| format!("{} quota: {}", text(&quota["state"]).to_uppercase(), text(&quota["summary"])))
+fn quota_warnings(quotas: &[Quota]) -> impl Iterator<Item = String> {
+    let quotas = quotas.iter().filter(|quota| quota.state != State::Ok);
+    quotas.map(|quota| format!("{} quota: {}", quota.state.label().to_uppercase(), quota.summary))
 }
 
-fn render_topic(diagnosis: &Value) -> Vec<String> {
-    let mut lines = vec![format!("Topic:  {}", text(&diagnosis["topic"]))];
-    lines.extend(storage::expiry(&diagnosis["expiry"]));
+fn render_topic(diagnosis: &TopicDiagnosis) -> Vec<String> {
+    let mut lines = vec![format!("Topic:  {}", diagnosis.topic)];
+    lines.extend(storage::expiry(diagnosis.expiry.as_ref()));
 
-    let findings = items(&diagnosis["findings"]).iter().map(explain);
-    for explanation in findings.chain(quota_warnings(diagnosis).map(|line| vec![line])) {
+    let findings = diagnosis.findings.iter().map(explain);
+    for explanation in findings.chain(quota_warnings(&diagnosis.quotas).map(|line| vec![line])) {
         lines.push(String::new());
         lines.extend(explanation);
     }
@@ -238,36 +251,35 @@ fn render_topic(diagnosis: &Value) -> Vec<String> {
 }
 
 /// A finding with its evidence and its remedy.
-fn explain(finding: &Value) -> Vec<String> {
-    let mut lines = vec![headline(finding)];
-    lines.extend(items(&finding["evidence"]).iter().map(|evidence| format!("  - {}", text(evidence))));
-    lines.push(format!("  Remedy: {}", text(&finding["remedy"])));
+fn explain(finding: &Finding) -> Vec<String> {
+    let mut lines = vec![headline(&finding.problem)];
+    lines.extend(finding.evidence.iter().map(|evidence| format!("  - {evidence}")));
+    lines.push(format!("  Remedy: {}", finding.problem.remedy));
     lines
 }
 
-fn headline(finding: &Value) -> String {
-    format!("{} {}: {}", text(&finding["severity"]).to_uppercase(), text(&finding["cause"]), text(&finding["summary"]))
+fn headline(problem: &Problem) -> String {
+    format!("{} {}: {}", problem.severity.to_uppercase(), problem.cause, problem.summary)
 }
 
-fn render(diagnosis: &Value) -> Vec<String> {
-    let (backlog, consumers, findings) = (&diagnosis["backlog"], items(&diagnosis["consumers"]), items(&diagnosis["findings"]));
-    let nodes: Vec<_> = items(&diagnosis["nodes"]).iter().map(text).collect();
+fn render(diagnosis: &SubscriptionDiagnosis) -> Vec<String> {
+    let SubscriptionDiagnosis { backlog, consumers, findings, .. } = diagnosis;
     let mut lines = vec![
-        format!("Subscription: {}", text(&diagnosis["subscription"])),
+        format!("Subscription: {}", diagnosis.subscription),
         format!(
             "Backlog:      {} unacknowledged, {} in flight, {} in backoff, oldest {} s",
-            backlog["messages"], backlog["in_flight"], backlog["in_backoff"], backlog["oldest_age_seconds"]
+            backlog.messages, backlog.in_flight, backlog.in_backoff, backlog.oldest_age_seconds
         ),
-        format!("Nodes:        {}", nodes.join(", ")),
+        format!("Nodes:        {}", diagnosis.nodes.join(", ")),
     ];
-    if let unread @ 1.. = consumers.iter().filter_map(|consumer| consumer["unread_messages"].as_u64()).sum::<u64>() {
+    if let unread @ 1.. = consumers.iter().map(|consumer| consumer.unread_messages).sum::<u64>() {
         lines.insert(2, format!("Unread:       {unread} in flight, waiting for subscribers that are busy with other messages"));
     }
-    if let Some(scheduled @ 1..) = backlog["scheduled"].as_u64() {
-        lines.insert(2, format!("Scheduled:    {scheduled} waiting for their delivery time"));
+    if backlog.scheduled > 0 {
+        lines.insert(2, format!("Scheduled:    {} waiting for their delivery time", backlog.scheduled));
     }
-    for node in items(&diagnosis["unreachable_nodes"]) {
-        lines.push(format!("  Node {} did not reply, so its consumers and errors are missing.", text(node)));
+    for node in &diagnosis.unreachable_nodes {
+        lines.push(format!("  Node {node} did not reply, so its consumers and errors are missing."));
     }
     lines.push(format!("Consumers:    {}", consumers.len()));
     lines.extend(consumers.iter().take(MAX_LISTED_CONSUMERS).map(consumer));
@@ -281,23 +293,23 @@ fn render(diagnosis: &Value) -> Vec<String> {
     lines
 }
 
-fn consumer(consumer: &Value) -> String {
-    let line = format!("  {} on node {}", text(&consumer["kind"]), text(&consumer["node"]));
-    if consumer["kind"] != "streaming_pull" {
+fn consumer(consumer: &Consumer) -> String {
+    let line = format!("  {} on node {}", consumer.kind, consumer.node);
+    if consumer.kind != ConsumerKind::StreamingPull {
         return line;
     }
-    let (outstanding, limit) = (&consumer["outstanding_messages"], &consumer["max_outstanding_messages"]);
-    let unread = match consumer["unread_messages"].as_u64() {
-        Some(unread @ 1..) => format!(", {unread} unread"),
-        _ => String::new(),
+    let (outstanding, limit) = (consumer.outstanding_messages, consumer.max_outstanding_messages);
+    let unread = match consumer.unread_messages {
+        0 => String::new(),
+        unread => format!(", {unread} unread"),
     };
-    let library = match consumer["library"].as_str() {
-        None | Some("") => String::new(),
-        Some(_) => format!(", library {}", text(&consumer["library"])),
+    let library = match consumer.library.as_str() {
+        "" => String::new(),
+        library => format!(", library {library}"),
     };
     format!(
         "{line} from {}, client {}{library}, {outstanding} of {limit} outstanding{unread}",
-        text(&consumer["address"]),
-        consumer["client_id"]
+        consumer.address,
+        json!(consumer.client_id)
     )
 }

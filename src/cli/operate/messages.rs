@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use http::Method;
-use serde_json::Value;
+use serde_json::json;
 
 use super::{
-    AdminClient, AdminOptions, Common, Conclusion, Operation, OperationError, Selection, escape, items, print, printable, text,
+    AdminClient, AdminOptions, Common, Conclusion, Operation, OperationError, Selection, Verbatim, escape, print, printable,
 };
-use crate::connector::peek::MAX_FOUND;
+use crate::{
+    admin::responses::{BacklogMessage, Decoded, Message, Messages, TailEvent},
+    connector::peek::MAX_FOUND,
+};
 
 /// The node sends a heartbeat much more often than this.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,14 +45,15 @@ impl Operation for Peek {
         let (mut next, mut printed) = (Some(0), 0);
         while let Some(from) = next.filter(|_| printed < self.limit) {
             let limit = (self.limit - printed).min(MAX_FOUND as u64);
-            let page: Value = client.json(client.request(Method::GET, &format!("{path}&from={from}&limit={limit}"))).await?;
-            for message in items(&page["messages"]) {
-                if !print(&render(message, self.common.json))? {
+            let page: Messages<Verbatim<BacklogMessage>> =
+                client.json(client.request(Method::GET, &format!("{path}&from={from}&limit={limit}"))).await?;
+            for message in &page.messages {
+                if !print(&message.lines(self.common.json, render_with_state))? {
                     return Ok(Conclusion::Success);
                 }
                 printed += 1;
             }
-            next = page["next"].as_u64();
+            next = page.next;
         }
         if printed == 0 {
             eprintln!("No messages found.");
@@ -95,7 +99,7 @@ impl Operation for Tail {
                 line.extend_from_slice(part);
                 if part.ends_with(b"\n") {
                     let event = serde_json::from_slice(&std::mem::take(&mut line)).map_err(|error| client.failure(&error))?;
-                    if !self.handle(&event, &mut printed)? {
+                    if !self.handle(event, &mut printed)? {
                         return Ok(Conclusion::Success);
                     }
                 }
@@ -106,44 +110,43 @@ impl Operation for Tail {
 
 impl Tail {
     /// Returns whether to continue.
-    fn handle(&self, event: &Value, printed: &mut u64) -> Result<bool, OperationError> {
-        match text(&event["type"]) {
-            "message" => {
+    fn handle(&self, event: TailEvent<Verbatim<Message>>, printed: &mut u64) -> Result<bool, OperationError> {
+        match event {
+            TailEvent::Message { message } => {
                 *printed += 1;
-                return Ok(print(&render(&event["message"], self.common.json))? && self.limit != Some(*printed));
+                let lines = message.lines(self.common.json, |message| render(message, ""));
+                return Ok(print(&lines)? && self.limit != Some(*printed));
             }
-            "error" => return Err(OperationError::Stream(text(&event["error"]).to_owned())),
-            "ready" => eprintln!("Waiting for new messages. Press Ctrl-C to stop."),
-            "skipped" => eprintln!("Skipped {} messages to keep up. Use --filter or --contains to select fewer.", event["count"]),
-            "unreachable" => eprintln!("Node {} did not reply; its messages may be missing.", printable(text(&event["node"]))),
-            _ => {}
+            TailEvent::Error { error } => return Err(OperationError::Stream(error)),
+            TailEvent::Ready => eprintln!("Waiting for new messages. Press Ctrl-C to stop."),
+            TailEvent::Skipped { count } => {
+                eprintln!("Skipped {count} messages to keep up. Use --filter or --contains to select fewer.");
+            }
+            TailEvent::Unreachable { node } => eprintln!("Node {} did not reply; its messages may be missing.", printable(&node)),
+            TailEvent::Heartbeat => {}
         }
         Ok(true)
     }
 }
 
-fn render(message: &Value, json: bool) -> Vec<String> {
-    if json {
-        return vec![message.to_string()];
-    }
-    let mut heading = format!("{} id={}", text(&message["publish_time"]), text(&message["message_id"]));
-    if let Some(state) = message["state"].as_str() {
-        heading += &format!(" state={state} failed_attempts={}", message["failed_attempts"]);
-        if state == "scheduled" {
-            heading += &format!(" until={}", text(&message["state_until"]));
-        }
-    }
-    if !text(&message["ordering_key"]).is_empty() {
-        heading += &format!(" ordering_key={}", message["ordering_key"]);
+fn render_with_state(BacklogMessage { message, state, state_until, failed_attempts, .. }: &BacklogMessage) -> Vec<String> {
+    let until = state_until.as_ref().filter(|_| state == "scheduled").map(|time| format!(" until={time}")).unwrap_or_default();
+    render(message, &format!(" state={state} failed_attempts={failed_attempts}{until}"))
+}
+
+fn render(message: &Message, state: &str) -> Vec<String> {
+    let mut heading = format!("{} id={}{state}", message.publish_time, message.message_id);
+    if !message.ordering_key.is_empty() {
+        heading += &format!(" ordering_key={}", json!(message.ordering_key));
     }
     let mut lines = vec![heading];
-    if message["attributes"].as_object().is_some_and(|attributes| !attributes.is_empty()) {
-        lines.push(format!("  attributes: {}", message["attributes"]));
+    if !message.attributes.is_empty() {
+        lines.push(format!("  attributes: {}", json!(message.attributes)));
     }
-    lines.push(match (message["decoded"]["json"].as_str(), message["text"].as_str()) {
-        (Some(decoded), _) => format!("  data ({}): {decoded}", text(&message["decoded"]["format"])),
-        (None, Some(data)) => format!("  data: {data}"),
-        (None, None) => format!("  data (base64): {}", text(&message["data"])),
+    lines.push(match (&message.decoded, &message.text) {
+        (Some(Decoded { format, json: Some(decoded), .. }), _) => format!("  data ({format}): {decoded}"),
+        (_, Some(data)) => format!("  data: {data}"),
+        (_, None) => format!("  data (base64): {}", message.data),
     });
     lines
 }

@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use http::{Method, header};
 use serde_json::json;
 
-use super::{AdminClient, AdminOptions, Common, Conclusion, Operation, OperationError, Selection, full_name, print};
+use super::{AdminClient, AdminOptions, Common, Conclusion, Operation, OperationError, Selection, Verbatim, full_name, print};
 use crate::connector::replay::Redriven;
 
 const CRITERIA: [&str; 4] = ["message_id", "contains", "filter", "ordering_key"];
@@ -57,15 +57,16 @@ impl Operation for Redrive {
             body[name] = value.into();
         }
         let (limit, mut moved) = (self.limit.map_or(usize::MAX, NonZeroUsize::get), 0);
-        let total = loop {
+        let (total, json) = loop {
             body["limit"] = (limit - moved).into();
             let request = client.request(Method::POST, &path).header(header::CONTENT_TYPE, "application/json");
-            let result: Redriven = client.json(request.body(body.to_string())).await?;
+            let Verbatim::<Redriven> { parsed: result, mut json } = client.json(request.body(body.to_string())).await?;
             moved += result.moved;
             // Another call would report the IDs that were already moved as missing.
             if !result.more || result.moved == 0 || moved >= limit || !self.message_id.is_empty() {
                 // Every call starts at the oldest message, so the last one has counted all failures.
-                break Redriven { moved, ..result };
+                json["moved"] = moved.into();
+                break (result, json);
             }
             body["cutoff_ms"] = result.cutoff_ms.into();
             eprintln!("Moved {moved} messages so far.");
@@ -74,7 +75,7 @@ impl Operation for Redrive {
         let mut lines = vec![format!("Moved: {moved}. Failed: {}. Left in the subscription: {}.", total.failed, total.remaining)];
         lines.extend(total.reasons.iter().map(|(reason, count)| format!("  {count} failed: {reason}")));
         lines.extend(is_incomplete.then(|| "The search reached its limit before the end of the backlog.".to_owned()));
-        print(&if self.common.json { vec![json!(total).to_string()] } else { lines })?;
+        print(&if self.common.json { vec![json.to_string()] } else { lines })?;
         Ok(if total.failed > 0 || is_incomplete { Conclusion::Incomplete } else { Conclusion::Success })
     }
 }

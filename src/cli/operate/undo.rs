@@ -4,7 +4,7 @@ use clap::{Args, builder::NonEmptyStringValueParser};
 use http::{Method, header};
 use serde_json::json;
 
-use super::{AdminClient, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, print, printable};
+use super::{AdminClient, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, Verbatim, print, printable};
 use crate::{
     cli::display::Table,
     recovery::undo::protocol::{List, Listed, Options, Outcome, State},
@@ -72,25 +72,25 @@ impl Operation for Undo {
         };
 
         let mut outcome = submit(client, &options).await?;
-        for line in &outcome.plan {
+        for line in &outcome.parsed.plan {
             eprintln!("  {}", printable(line));
         }
 
         // A later change of the same resource must not take this one's place.
-        options.id = Some(outcome.change.id.clone());
-        while outcome.state == State::Running {
-            eprintln!("{}", printable(&outcome.describe()));
+        options.id = Some(outcome.parsed.change.id.clone());
+        while outcome.parsed.state == State::Running {
+            eprintln!("{}", printable(&outcome.parsed.describe()));
             outcome = submit(client, &options).await?;
         }
 
-        print(&[if self.json { json!(outcome).to_string() } else { outcome.describe() }])?;
-        Ok(if outcome.is_complete() { Conclusion::Success } else { Conclusion::Incomplete })
+        print(&outcome.lines(self.json, |outcome| vec![outcome.describe()]))?;
+        Ok(if outcome.parsed.is_complete() { Conclusion::Success } else { Conclusion::Incomplete })
     }
 }
 
 impl Undo {
     async fn list(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
-        let List { window_seconds, changes } = client.json(client.request(Method::GET, PATH)).await?;
+        let List::<Verbatim<Listed>> { window_seconds, changes } = client.json(client.request(Method::GET, PATH)).await?;
         if window_seconds == 0 {
             eprintln!("landline: UNDO_WINDOW is not set on this node, so it keeps nothing");
         } else if changes.is_empty() {
@@ -98,23 +98,25 @@ impl Undo {
         }
 
         let lines: Vec<_> =
-            if self.json { changes.iter().map(|change| json!(change).to_string()).collect() } else { table(changes) };
+            if self.json { changes.iter().map(|change| change.json.to_string()).collect() } else { table(changes) };
         print(&lines)?;
         Ok(Conclusion::Success)
     }
 }
 
-async fn submit(client: &AdminClient, options: &Options) -> Result<Outcome, OperationError> {
+async fn submit(client: &AdminClient, options: &Options) -> Result<Verbatim<Outcome>, OperationError> {
     let request = client.request(Method::POST, PATH).header(header::CONTENT_TYPE, "application/json");
     Ok(client.json(request.body(json!(options).to_string())).await?)
 }
 
-fn table(changes: Vec<Listed>) -> Vec<String> {
+fn table(changes: Vec<Verbatim<Listed>>) -> Vec<String> {
     let columns = ["NAME", "ACTION", "BY", "TIME", "MESSAGES", "BYTES", "DEADLINE", "ID"].map(|label| (label, false));
     let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
 
     let mut rows = Vec::new();
-    for Listed { id, action, name, actor, time, messages, bytes, deadline, is_restoring, .. } in changes {
+    for Listed { id, action, name, actor, time, messages, bytes, deadline, is_restoring, .. } in
+        changes.into_iter().map(|change| change.parsed)
+    {
         let action = if is_restoring { format!("{action} (undo unfinished)") } else { action };
         rows.push(vec![name, action, printable(&actor), time, number(messages), number(bytes), deadline, id]);
     }

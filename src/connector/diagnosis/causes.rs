@@ -6,13 +6,10 @@
 #[cfg(test)]
 mod tests;
 
-use serde::Serialize;
-
 /// The part of a finding that is the same for every subscription.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct Cause {
     /// A stable identifier.
-    #[serde(rename = "cause")]
     pub name: &'static str,
     /// It is also shown in a terminal, so it has no links.
     pub remedy: &'static str,

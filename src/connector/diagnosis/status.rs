@@ -54,22 +54,20 @@ impl State {
 }
 
 /// A finding without its evidence.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone)]
 pub(crate) struct Problem {
-    #[serde(flatten)]
     pub cause: &'static Cause,
     pub severity: &'static str,
     pub summary: String,
 }
 
 /// The short form of a diagnosis.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone)]
 pub(crate) struct Status {
     pub state: State,
     pub findings: Vec<Problem>,
     pub consumer_count: usize,
     /// False if a full diagnosis could show another state.
-    #[serde(skip)]
     pub is_conclusive: bool,
 }
 
@@ -116,7 +114,7 @@ pub(crate) struct Subject {
     pub is_throttled: bool,
 }
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub id: String,
     /// `None` if the node did not reply.

@@ -5,7 +5,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use futures::{StreamExt, stream};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Monitor, inventory::Item, storage::read_snapshots};
 use crate::{
@@ -24,7 +24,7 @@ const MAX_MEASURED: usize = 100;
 const MAX_REREAD: usize = 200;
 const CONCURRENT_MEASUREMENTS: usize = 4;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum HolderKind {
     Subscription,

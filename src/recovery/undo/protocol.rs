@@ -53,11 +53,11 @@ impl From<&RecordedChange> for Listed {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct List {
+pub(crate) struct List<C = Listed> {
     /// That of the node that responds; 0 if it keeps nothing.
     pub window_seconds: u64,
     /// Newest first.
-    pub changes: Vec<Listed>,
+    pub changes: Vec<C>,
 }
 
 /// A request to undo or discard a change.

@@ -3,78 +3,75 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use serde_json::Value;
+use serde_json::json;
 
-use super::{items, text};
-use crate::model::text::count;
+use crate::{
+    admin::responses::{Expiry, ListedHolder, ProjectStorage},
+    connector::monitor::holders::HolderKind,
+    model::text::count,
+};
 
 const MAX_LISTED_SUBSCRIPTIONS: usize = 50;
 
-fn number(value: &Value) -> u64 {
-    value.as_u64().unwrap_or_default()
-}
+pub(super) fn holders(project: &ProjectStorage) -> Vec<String> {
+    let mut lines = vec![String::new(), format!("Largest holders of storage in project {}:", project.project)];
+    lines.extend(project.holders.iter().flat_map(holder));
 
-pub(super) fn holders(project: &Value) -> Vec<String> {
-    let mut lines = vec![String::new(), format!("Largest holders of storage in project {}:", text(&project["project"]))];
-    lines.extend(items(&project["holders"]).iter().flat_map(holder));
-
-    if let omitted @ 1.. = number(&project["omitted"]) {
-        lines.push(format!("  Smaller holders that are not listed: {omitted}."));
+    if project.omitted > 0 {
+        lines.push(format!("  Smaller holders that are not listed: {}.", project.omitted));
     }
-    if let unmeasured @ 1.. = number(&project["unmeasured"]) {
-        lines.push(format!("  Holders whose size is unknown: {unmeasured}."));
+    if project.unmeasured > 0 {
+        lines.push(format!("  Holders whose size is unknown: {}.", project.unmeasured));
     }
     lines
 }
 
-fn holder(holder: &Value) -> Vec<String> {
-    let kind = match text(&holder["kind"]) {
-        "topic_retention" => "Retention of",
-        "undo" => "Undo of",
-        "snapshot" => "Snapshot",
-        _ => "Subscription",
+fn holder(holder: &ListedHolder) -> Vec<String> {
+    let kind = match holder.kind {
+        HolderKind::TopicRetention => "Retention of",
+        HolderKind::Undo => "Undo of",
+        HolderKind::Snapshot => "Snapshot",
+        HolderKind::Subscription => "Subscription",
     };
-    let last_use = last_use(holder).map(|last_use| format!(", {last_use}")).unwrap_or_default();
-    let mut lines = vec![format!("  {kind} {}: {}{last_use}", text(&holder["name"]), ByteSize(number(&holder["bytes"])))];
+    let last_use = last_use(holder.in_use == Some(true), holder.last_use_time.as_deref());
+    let last_use = last_use.map(|last_use| format!(", {last_use}")).unwrap_or_default();
+    let mut lines = vec![format!("  {kind} {}: {}{last_use}", holder.name, ByteSize(holder.bytes))];
 
-    if let others @ 1.. = number(&holder["shared_with"]) {
-        let (others, freed) = (count(others, "other holder"), ByteSize(number(&holder["frees_bytes"])));
+    if holder.shared_with > 0 {
+        let (others, freed) = (count(holder.shared_with as u64, "other holder"), ByteSize(holder.frees_bytes));
         lines.push(format!("    It shares messages with {others}, so removing it alone frees about {freed}."));
     }
 
-    lines.push(format!("    To free it: {}", text(&holder["command"])));
-    lines.extend(holder["warning"].as_str().map(|warning| format!("    {warning}")));
+    lines.push(format!("    To free it: {}", holder.command));
+    lines.extend(holder.warning.as_ref().map(|warning| format!("    {warning}")));
     lines
 }
 
-fn last_use(subscription: &Value) -> Option<String> {
-    match subscription["last_use_time"].as_str() {
-        _ if subscription["in_use"] == true => Some("in use".into()),
-        time => time.map(|time| format!("last used at {time}")),
-    }
+fn last_use(is_in_use: bool, time: Option<&str>) -> Option<String> {
+    if is_in_use { Some("in use".into()) } else { time.map(|time| format!("last used at {time}")) }
 }
 
-pub(super) fn expiry(expiry: &Value) -> Vec<String> {
-    if expiry.is_null() {
+pub(super) fn expiry(expiry: Option<&Expiry>) -> Vec<String> {
+    let Some(Expiry { after_seconds, prefix, restart_time, omitted, subscriptions }) = expiry else {
         return vec!["Expiry: no labels are in effect".into()];
-    }
+    };
 
-    let period = humantime::format_duration(Duration::from_secs(number(&expiry["after_seconds"])));
-    let mut lines = vec![format!("Expiry: subscriptions that begin with {}, after {period} without use", expiry["prefix"])];
+    let period = humantime::format_duration(Duration::from_secs(*after_seconds));
+    let mut lines = vec![format!("Expiry: subscriptions that begin with {}, after {period} without use", json!(prefix))];
 
-    if let Some(time) = expiry["restart_time"].as_str() {
+    if let Some(time) = restart_time {
         lines.push(format!("  The periods last started again at {time}, when a node started, stopped or lost the broker."));
     }
 
-    let subscriptions = items(&expiry["subscriptions"]);
     for subscription in subscriptions.iter().take(MAX_LISTED_SUBSCRIPTIONS) {
-        let deadline = subscription["expire_time"].as_str().map(|time| format!("expires at {time}"));
-        let state: Vec<_> = last_use(subscription).into_iter().chain(deadline).collect();
+        let last_use = last_use(subscription.in_use, subscription.last_use_time.as_deref());
+        let deadline = subscription.expire_time.as_ref().map(|time| format!("expires at {time}"));
+        let state: Vec<_> = last_use.into_iter().chain(deadline).collect();
         let state = if state.is_empty() { "last use unknown".into() } else { state.join(", ") };
-        lines.push(format!("  {}: {state}", text(&subscription["subscription"])));
+        lines.push(format!("  {}: {state}", subscription.subscription));
     }
 
-    match number(&expiry["omitted"]) + subscriptions.len().saturating_sub(MAX_LISTED_SUBSCRIPTIONS) as u64 {
+    match omitted + subscriptions.len().saturating_sub(MAX_LISTED_SUBSCRIPTIONS) {
         0 if subscriptions.is_empty() => lines.push("  The labels apply to no subscription.".into()),
         0 => {}
         omitted => lines.push(format!("  Subscriptions that are not listed: {omitted}.")),
@@ -84,12 +81,14 @@ pub(super) fn expiry(expiry: &Value) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use crate::admin::responses::{ExpiringSubscription, Expiry};
 
     #[test]
     fn a_subscription_without_a_known_use_or_deadline_has_a_state() {
-        let subscription = json!({"subscription": "pod-1", "in_use": false, "last_use_time": null, "expire_time": null});
-        let lines = super::expiry(&json!({"after_seconds": 60, "prefix": "pod-", "subscriptions": [subscription]}));
-        assert_eq!(lines[1], "  pod-1: last use unknown");
+        let unknown =
+            ExpiringSubscription { subscription: "pod-1".into(), in_use: false, last_use_time: None, expire_time: None };
+        let expiry =
+            Expiry { after_seconds: 60, prefix: "pod-".into(), restart_time: None, omitted: 0, subscriptions: vec![unknown] };
+        assert_eq!(super::expiry(Some(&expiry))[1], "  pod-1: last use unknown");
     }
 }
