@@ -298,6 +298,10 @@ push_issuer: ""
 # Values: the path of a YAML or JSON file, or empty
 exports_file: ""
 
+# Keys that encrypt the data of messages. If the file is lost, so are the messages. Reloaded automatically.
+# Values: the path of a YAML or JSON file, or empty
+encryption_keys_file: ""
+
 # Memory that the node's pools and caches are sized from. Without a container limit, 0 means 1GiB. Give a node at least 256MiB, or 512MiB with transforms.
 # Values: 0 (the container's limit), or a size from 128MiB to 1TiB
 memory_limit_bytes: 0

@@ -5,6 +5,7 @@ pub(crate) mod check;
 mod durability;
 pub(crate) mod embedding;
 mod emulator;
+mod encryption;
 pub(crate) mod error;
 mod exporting;
 mod exports;

@@ -592,6 +592,13 @@ pub static KEYS: &[Key] = &[
         get: |s| s.exports_file.display().to_string(),
     },
     Key {
+        name: "ENCRYPTION_KEYS_FILE",
+        range: "the path of a YAML or JSON file, or empty",
+        about: "Keys that encrypt the data of messages. If the file is lost, so are the messages. Reloaded automatically.",
+        set: |s, v| store(&mut s.encryption_keys_file, text(v).map(Into::into)),
+        get: |s| s.encryption_keys_file.display().to_string(),
+    },
+    Key {
         name: "MEMORY_LIMIT_BYTES",
         range: "0 (the container's limit), or a size from 128MiB to 1TiB",
         about: "Memory that the node's pools and caches are sized from. Without a container limit, 0 means 1GiB. Give a node at \

@@ -41,6 +41,7 @@ pub(crate) struct Config {
     pub log: LogConfig,
     pub audit_topic: Option<TopicName>,
     pub exports_file: PathBuf,
+    pub encryption_keys_file: PathBuf,
     /// In bytes. 0 means the container's limit.
     pub memory_limit: u64,
 }

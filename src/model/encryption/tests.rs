@@ -36,6 +36,11 @@ fn a_file_reads_as_it_was_written() {
 }
 
 #[test]
+fn a_file_of_format_1_opens_whole() {
+    assert_eq!(EncryptionKeys::parse(include_str!("../../../tests/formats/encryption-keys-1.yaml")).unwrap(), sample());
+}
+
+#[test]
 fn a_truncated_file_is_invalid() {
     let text = sample().render();
     for length in 0..text.trim_end().len() {

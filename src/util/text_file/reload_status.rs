@@ -15,14 +15,24 @@ pub(crate) enum FileKind {
     Tls,
     Password,
     Exports,
+    EncryptionKeys,
     Ca,
     BrokerUrl,
     OtlpHeaders,
 }
 
 impl FileKind {
-    pub const ALL: [Self; 8] =
-        [Self::Policy, Self::Keys, Self::Tls, Self::Password, Self::Exports, Self::Ca, Self::BrokerUrl, Self::OtlpHeaders];
+    pub const ALL: [Self; 9] = [
+        Self::Policy,
+        Self::Keys,
+        Self::Tls,
+        Self::Password,
+        Self::Exports,
+        Self::EncryptionKeys,
+        Self::Ca,
+        Self::BrokerUrl,
+        Self::OtlpHeaders,
+    ];
 
     /// The name in the metric and the diagnosis.
     pub fn label(self) -> &'static str {
@@ -32,6 +42,7 @@ impl FileKind {
             Self::Tls => "tls",
             Self::Password => "password",
             Self::Exports => "exports",
+            Self::EncryptionKeys => "encryption_keys",
             Self::Ca => "ca",
             Self::BrokerUrl => "broker_url",
             Self::OtlpHeaders => "otlp_headers",

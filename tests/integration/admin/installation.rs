@@ -171,6 +171,7 @@ async fn a_file_that_fails_to_reload_on_one_node_is_reported_until_it_is_valid(b
     let files = [
         ("policy", "AUTH_POLICY_FILE", directory.join("policy.yaml"), "projects: {}", "policy.yaml: line 2"),
         ("exports", "EXPORTS_FILE", directory.join("exports.yaml"), "buckets: {}", "exports.yaml:2"),
+        ("encryption_keys", "ENCRYPTION_KEYS_FILE", directory.join("keys.yaml"), "{keys: {}, format: 1}", "keys.yaml:2"),
         ("tls", "TLS_CERT_FILE", certificate.certificate.clone(), &fs::read_to_string(&certificate.certificate).unwrap(), "PEM"),
     ];
     for (_, setting, path, valid, _) in &files {

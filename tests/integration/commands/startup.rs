@@ -282,7 +282,7 @@ async fn a_file_that_can_not_be_used_is_told_by_its_setting(_: Backend) {
             let (success, text) = run(&env);
             assert!(!success, "{setting}={file}");
             let expected = match setting {
-                "EXPORTS_FILE" => format!("landline: CONNECTORS_GCP_{setting}: {file}:"),
+                "EXPORTS_FILE" | "ENCRYPTION_KEYS_FILE" => format!("landline: CONNECTORS_GCP_{setting}: {file}:"),
                 "AUTH_POLICY_FILE" if file == &broken => format!("landline: CONNECTORS_GCP_{setting}={file:?}: line "),
                 _ => format!("landline: CONNECTORS_GCP_{setting}={file:?}: must be the path of a"),
             };
