@@ -14,7 +14,7 @@ use crate::{
             Caller, Document, Failure, Kind, Plan,
             import::{
                 Lists, convert,
-                differences::{custom_roles, differences, hold_exports, hold_push},
+                differences::{custom_roles, differences, encryption_keys, hold_exports, hold_push},
                 endpoints::EndpointMap,
                 keep_destination_labels, live, parse_policy, parse_project, read_all, read_policy,
             },
@@ -101,6 +101,7 @@ pub(crate) fn run(import: &Import) -> Result<(), CommandError> {
         None => from_files(import)?,
     };
     report("custom role", custom_roles(&document));
+    report("encryption key", encryption_keys(&document));
     import.push_endpoints.apply(&mut document).iter().for_each(|line| eprintln!("{line}"));
     hold_push(&mut document, import.standby).iter().for_each(|line| eprintln!("{line}"));
     hold_exports(&mut document, import.standby).iter().for_each(|line| eprintln!("{line}"));

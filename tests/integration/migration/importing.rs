@@ -32,7 +32,8 @@ async fn a_live_import_copies_policies_and_reports_differences(backend: Backend)
         "policies": [{"resource": ORDERS, "bindings": bindings}],
     });
     let report = migration.import(&project).await;
-    for text in ["orders: kmsKeyName has no effect", "members of group:shop", "standby: projects/shop/"] {
+    let key = format!("landline encryption-keys create {KEY} --project shop`");
+    for text in [key.as_str(), "members of group:shop", "standby: projects/shop/"] {
         assert!(report.contains(text), "{text}: {report}");
     }
     assert!(!report.contains("rejected:") && !report.contains("pushEndpoint"), "{report}");

@@ -1,16 +1,15 @@
 //! Reports imported settings that behave differently on Landline than at Google.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
 use crate::model::access::is_custom_role;
 
 /// A list of the resource file, a JSON pointer into its items, and the difference when that field is set.
-const BY_FIELD: [(&str, &str, &str); 9] = [
+const BY_FIELD: [(&str, &str, &str); 8] = [
     ("subscriptions", "/bigqueryConfig", "rows go to PostgreSQL: map the dataset in EXPORTS_FILE and create the table"),
     ("subscriptions", "/cloudStorageConfig", "files go to a directory or an S3-compatible store: map the bucket in EXPORTS_FILE"),
-    ("topics", "/kmsKeyName", "kmsKeyName has no effect; encrypt the broker's storage instead"),
     ("topics", "/messageStoragePolicy", "messageStoragePolicy has no effect; messages are stored where the broker runs"),
     ("topics", "/messageTransforms/0", "topic transforms do not see the message ID"),
     ("topics", "/schemaSettings", "schema revisions get new IDs, which subscribers see in googclient_schemarevisionid"),
@@ -75,6 +74,24 @@ pub fn custom_roles(document: &Value) -> Vec<String> {
         bindings.filter_map(|binding| binding["role"].as_str()).filter(|role| is_custom_role(role)).collect();
     let text = "define it under `roles` in AUTH_POLICY_FILE before `apply`; `gcloud iam roles describe` lists its permissions";
     roles.into_iter().map(|role| format!("{role}: {text}")).collect()
+}
+
+/// One line per key that the topics name, with the command that creates it for their projects.
+pub(crate) fn encryption_keys(document: &Value) -> Vec<String> {
+    let mut projects = BTreeMap::<_, BTreeSet<_>>::new();
+    for topic in items(document, "topics") {
+        let key = topic["kmsKeyName"].as_str().filter(|key| !key.is_empty());
+        let project = topic["name"].as_str().and_then(|name| name.split('/').nth(1));
+        if let Some((key, project)) = key.zip(project) {
+            projects.entry(key).or_default().insert(project);
+        }
+    }
+
+    let line = |(key, projects): (&str, BTreeSet<&str>)| {
+        let (key, projects) = (key.escape_debug(), Vec::from_iter(projects).join(","));
+        format!("before `apply`, run `landline encryption-keys create {key} --project {}`", projects.escape_debug())
+    };
+    projects.into_iter().map(line).collect()
 }
 
 /// Removes the export configurations if `standby` is set. Returns a line for each export subscription.
