@@ -94,6 +94,11 @@ auth:
   # The Secret with the public keys from `landline keys create` (key: keys.json). Changes apply without a restart.
   keysSecret: null
 
+# Encrypts the data of messages before it reaches the broker. If the keys are lost, so are the messages.
+encryption:
+  # The Secret with the file from `landline encryption-keys` (key: encryption-keys.yaml). Changes apply without a restart.
+  keysSecret: null
+
 # Destinations of Cloud Storage and BigQuery subscriptions.
 exports:
   # The content of EXPORTS_FILE. Changes apply without a restart.

@@ -73,6 +73,9 @@
 {{- fail (printf "auth and settings.%s: set one of them, not both" $key) -}}
 {{- end -}}
 {{- end -}}
+{{- if and .Values.encryption.keysSecret.name (or (hasKey .Values.settings "ENCRYPTION_KEYS_FILE") (hasKey .Values.secretSettings "ENCRYPTION_KEYS_FILE")) -}}
+{{- fail "encryption.keysSecret and settings.ENCRYPTION_KEYS_FILE: set one of them, not both" -}}
+{{- end -}}
 {{- if and (eq .Values.service.type "NodePort") .Values.service.loadBalancerSourceRanges -}}
 {{- fail "service.loadBalancerSourceRanges needs service.type LoadBalancer: it does not restrict a node port" -}}
 {{- end -}}

@@ -139,6 +139,11 @@ spec:
           mountPath: /etc/landline-auth-keys
           readOnly: true
         {{- end }}
+        {{- if .Values.encryption.keysSecret.name }}
+        - name: encryption-keys
+          mountPath: /etc/landline-encryption
+          readOnly: true
+        {{- end }}
         {{- if include "landline.exports" . }}
         - name: exports
           mountPath: /etc/landline-exports
@@ -227,6 +232,14 @@ spec:
     secretName: {{ .Values.auth.keysSecret.name | quote }}
     items:
       - {key: {{ .Values.auth.keysSecret.key | quote }}, path: keys.json}
+{{- end }}
+{{- if .Values.encryption.keysSecret.name }}
+- name: encryption-keys
+  secret:
+    secretName: {{ .Values.encryption.keysSecret.name | quote }}
+    defaultMode: 288
+    items:
+      - {key: {{ .Values.encryption.keysSecret.key | quote }}, path: encryption-keys.yaml}
 {{- end }}
 {{- if .Values.tls.secretName }}
 # Readable for the pod's group.

@@ -15,6 +15,7 @@ console:
 otlp: {headersSecret: {name: "", key: headers}, caSecret: {name: "", key: ca.crt}}
 postgres: {urlSecret: {name: "", key: uri}, parameters: {}}
 auth: {keysSecret: {name: "", key: keys.json}, policy: {}}
+encryption: {keysSecret: {name: "", key: encryption-keys.yaml}}
 ingress: {annotations: {}}
 grpcRoute: {annotations: {}}
 backup: {caSecret: {name: "", key: ca.crt}, s3: {}, persistence: {}, podAnnotations: {}}

@@ -33,6 +33,9 @@ data:
   {{- if .Values.auth.keysSecret.name }}
   CONNECTORS_GCP_AUTH_KEYS_FILE: /etc/landline-auth-keys/keys.json
   {{- end }}
+  {{- if .Values.encryption.keysSecret.name }}
+  CONNECTORS_GCP_ENCRYPTION_KEYS_FILE: /etc/landline-encryption/encryption-keys.yaml
+  {{- end }}
   {{- if .Values.metrics.tls }}
   CONNECTORS_GCP_ADMIN_TLS_CERT_FILE: /etc/landline-tls/tls.crt
   CONNECTORS_GCP_ADMIN_TLS_KEY_FILE: /etc/landline-tls/tls.key
