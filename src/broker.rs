@@ -30,8 +30,7 @@ pub(crate) use self::{
         },
         publishing::{Append, AppendOptions, Appended, Attached, MAX_ROUTE_HOLD, Route, Target},
         records::{
-            Change, ChangeOptions, Effect, Event, Expect, Identity, Kind, Placement, QueueConfig, QueueRef, Record, TopicConfig,
-            TopicRef,
+            Change, Effect, Event, Expect, Identity, Kind, Placement, QueueConfig, QueueRef, Record, TopicConfig, TopicRef,
         },
         session::{ClientTag, Session, next_node_session_id, next_session_id},
         unread::{LeaseState, Renewal, UnreadAction},

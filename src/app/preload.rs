@@ -127,9 +127,8 @@ async fn marker(connector: &Connector) -> Result<Bytes, Error> {
     }
     let marker =
         record::encode(&rand::random::<u64>()).map_err(|error| Error::Preload(PRELOAD_MARKER.into(), error.to_string()))?;
-    let change =
-        Change { kind, name: PRELOAD_MARKER.into(), expect: Expect::Absent, body: Some(marker.clone()), effect: Effect::None };
-    connector.engine().change(change, Default::default()).await?;
+    let change = Change::new(kind, PRELOAD_MARKER.into(), Expect::Absent, Some(marker.clone()), Effect::None);
+    connector.engine().change(change).await?;
     Ok(marker)
 }
 

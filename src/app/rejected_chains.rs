@@ -97,7 +97,7 @@ async fn store(broker: &dyn Engine, name: &str, report: Option<&Report>) -> Resu
     }
 
     let version = stored.map_or(records::ABSENT, |record| record.version);
-    broker.change(records::change(name, version, body), Default::default()).await?;
+    broker.change(records::change(name, version, body)).await?;
 
     if report.is_some() {
         tracing::warn!("no node will start with the rejected certificate chain while this node runs");

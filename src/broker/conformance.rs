@@ -162,7 +162,7 @@ impl<B: Engine + ?Sized> Rig<B> {
     }
 
     pub async fn change(&self, change: Change) -> Result<u64, EngineError> {
-        self.broker.change(change, Default::default()).await
+        self.broker.change(change).await
     }
 
     pub fn config(&self, incarnation: u64) -> QueueConfig {
@@ -194,7 +194,7 @@ impl<B: Engine + ?Sized> Rig<B> {
         let expect = self.versions.get(&incarnation).map_or(Expect::Absent, |v| Expect::Version(*v));
         let name = format!("s{incarnation}");
         let update = change(Kind::Subscription, &name, expect, true, Effect::OpenQueue(config));
-        let version = self.broker.change(update, placement.into()).await.unwrap();
+        let version = self.broker.change(update.placed(placement)).await.unwrap();
         self.versions.insert(incarnation, version);
         queue
     }
@@ -362,7 +362,7 @@ pub fn tokens(leased: &[Leased]) -> Vec<LeaseToken> {
 }
 
 pub fn change(kind: Kind, name: &str, expect: Expect, present: bool, effect: Effect) -> Change {
-    Change { kind, name: name.into(), expect, body: present.then(|| Bytes::from_static(b"{}")), effect }
+    Change::new(kind, name.into(), expect, present.then(|| Bytes::from_static(b"{}")), effect)
 }
 
 /// The payload of a leased message.

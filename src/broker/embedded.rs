@@ -277,8 +277,8 @@ impl Engine for Embedded {
         Ok(self.shared.state.lock().holds_at_least(kind, prefix, count))
     }
 
-    async fn change(&self, change: Change, options: super::ChangeOptions) -> Result<u64, EngineError> {
-        self.shared.change(change, options.wakes_deferred).await
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
+        self.shared.change(change).await
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

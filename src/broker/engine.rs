@@ -37,7 +37,7 @@ use self::{
     inspection::{Listing, Metric, Peek, PeekRequest, QueueStats, ScheduleStats},
     leasing::{DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
     publishing::{Append, AppendOptions, Route},
-    records::{Change, ChangeOptions, Event, Kind, QueueRef, Record, TopicRef},
+    records::{Change, Event, Kind, QueueRef, Record, TopicRef},
     redis_extras::RedisExtras,
     room::{Fetched, Room},
     session::Session,
@@ -77,7 +77,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// # Errors
     /// [`EngineError::Conflict`] when the expectation does not hold, which is as durable as a change; [`EngineError::Gone`]
     /// when the effect names something that does not exist.
-    async fn change(&self, change: Change, options: ChangeOptions) -> Result<u64, EngineError>;
+    async fn change(&self, change: Change) -> Result<u64, EngineError>;
 
     /// Subscribes to events. A receiver that falls behind must treat that as [`Event::Reset`].
     fn events(&self) -> broadcast::Receiver<Event>;

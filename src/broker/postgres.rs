@@ -49,7 +49,7 @@ use self::{
     delivery::{reader, statistics},
     node::{Node, Publish, clock::Clock, notifications::Subject},
     publishing::append,
-    queue::calls::{Call, ChangeOptions, Message, Reply, Settlement},
+    queue::calls::{Call, Message, Reply, Settlement},
 };
 use super::{
     AckOrder, Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
@@ -146,7 +146,7 @@ impl Postgres {
         if self.is_read_only { Box::pin(reader::call(&self.node, queue, call)).await } else { self.node.call(queue, call).await }
     }
 
-    async fn write_change(&self, change: Change, wakes_deferred: bool) -> Result<u64, EngineError> {
+    async fn write_change(&self, change: Change) -> Result<u64, EngineError> {
         let (kind, name) = (change.kind, change.name.clone());
         let is_renewal = kind == Kind::System && matches!(change.expect, Expect::Version(_)) && change.body.is_some();
         if let Effect::CloseTopic(topic) = &change.effect {
@@ -157,10 +157,7 @@ impl Postgres {
             Some(queue) if matches!(change.effect, Effect::TakeSnapshot { .. }) => {
                 Box::pin(self.take_snapshot(&queue, change)).await?
             }
-            Some(queue) => {
-                let options = ChangeOptions { wakes_deferred, rejected: None };
-                self.node.call(&queue, |reply| Call::Change(change, options, reply)).await?
-            }
+            Some(queue) => self.node.call(&queue, |reply| Call::Change(change, None, reply)).await?,
             // A busy caller must not keep the catalog locked.
             None => self.node.runtime.spawn(catalog::change(self.node.clone(), change)).await.map_err(|_| closed())??,
         };
@@ -177,8 +174,7 @@ impl Postgres {
     async fn take_snapshot(&self, queue: &QueueRef, change: Change) -> Result<u64, EngineError> {
         loop {
             let rejected = reader::rejected_backlog(&self.node, queue.incarnation).await?.map(Box::new);
-            let options = ChangeOptions { wakes_deferred: false, rejected };
-            match self.node.call(queue, |reply| Call::Change(change.clone(), options, reply)).await {
+            match self.node.call(queue, |reply| Call::Change(change.clone(), rejected, reply)).await {
                 Err(EngineError::Stale) => {}
                 result => return result,
             }
@@ -217,8 +213,8 @@ impl Engine for Postgres {
         self.record_counts.is_at_least(&connection, kind, prefix, count as u64).await
     }
 
-    async fn change(&self, change: Change, options: super::ChangeOptions) -> Result<u64, EngineError> {
-        self.write_change(change, options.wakes_deferred).await
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
+        self.write_change(change).await
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

@@ -51,10 +51,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::{address::Address, connection::Shards, node::Node};
 use super::{
-    AckOrder, Append, AppendOptions, Capabilities, Change, ChangeOptions, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand,
-    Effect, Engine, EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
-    PeekRequest, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
-    Urgency,
+    AckOrder, Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
+    EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek, PeekRequest,
+    QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
     common::{durability::Probed, outages::Outages},
     engine::{
         deduplication::Deduplicated,
@@ -171,10 +170,10 @@ impl Engine for Redis {
         self.node.catalog.holds_at_least(kind, prefix, count).await
     }
 
-    async fn change(&self, change: Change, options: ChangeOptions) -> Result<u64, EngineError> {
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
         // The request is stored first, so that it also holds if another node completes the change.
         if let (true, Effect::OpenQueue(config), Expect::Version(version)) =
-            (options.wakes_deferred, &change.effect, change.expect)
+            (change.wakes_deferred, &change.effect, change.expect)
         {
             let queue = self.node.queues.view(&config.queue).await?;
             let request = calls::RequestWake { record_version: version + 1 };
@@ -183,7 +182,7 @@ impl Engine for Redis {
 
         // In a task of its own: a caller who goes away leaves no change half done.
         let node = self.node.clone();
-        let changed = crate::util::task::spawn(async move { node.catalog.change(change, options.placement).await }).await;
+        let changed = crate::util::task::spawn(async move { node.catalog.change(change).await }).await;
         changed.map_err(|_| EngineError::Unavailable("the change was interrupted".into()))?
     }
 

@@ -34,13 +34,7 @@ pub(crate) async fn mark(broker: &dyn Engine, topic: &TopicName) -> Result<(), E
         return Ok(());
     }
     let body = Some(Bytes::from_static(b"{}"));
-    match broker
-        .change(
-            Change { kind: Kind::System, name: name(topic), expect: Expect::Absent, body, effect: Effect::None },
-            Default::default(),
-        )
-        .await
-    {
+    match broker.change(Change::new(Kind::System, name(topic), Expect::Absent, body, Effect::None)).await {
         Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
         Err(error) => Err(error),
     }
@@ -71,13 +65,7 @@ pub(super) async fn remove_unused(broker: &dyn Engine) -> Result<(), ConnectorEr
 
     for marker in unused.into_values() {
         let expect = Expect::Version(marker.version);
-        match broker
-            .change(
-                Change { kind: Kind::System, name: marker.name, expect, body: None, effect: Effect::None },
-                Default::default(),
-            )
-            .await
-        {
+        match broker.change(Change::new(Kind::System, marker.name, expect, None, Effect::None)).await {
             Ok(_) | Err(EngineError::Conflict(_)) => {}
             Err(error) => return Err(error.into()),
         }

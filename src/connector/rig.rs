@@ -142,7 +142,7 @@ impl Rig {
     pub async fn change(&self, kind: Kind, name: &str, body: Option<bytes::Bytes>, effect: Effect) {
         let found = self.broker.get(kind, name).await.unwrap();
         let expect = found.map_or(Expect::Absent, |record| Expect::Version(record.version));
-        self.broker.change(Change { kind, name: name.into(), expect, body, effect }, Default::default()).await.unwrap();
+        self.broker.change(Change::new(kind, name.into(), expect, body, effect)).await.unwrap();
         self.connector.resources.catalog.forget_subscription(name);
         self.connector.resources.catalog.forget_topic(name);
     }

@@ -80,7 +80,7 @@ impl<'b> Target<'b> {
         effect: Effect,
     ) -> Result<u64, EngineError> {
         let expect = version.map_or(Expect::Absent, Expect::Version);
-        self.broker.change(Change { kind, name: name.to_owned(), expect, body, effect }, Default::default()).await
+        self.broker.change(Change::new(kind, name.to_owned(), expect, body, effect)).await
     }
 
     async fn create(&self, kind: Kind, record: &Record, effect: Effect) -> Result<Record, EngineError> {
@@ -165,14 +165,14 @@ impl<'b> Target<'b> {
         }
         let placement = group.topic.as_ref().map_or(Placement::Spread, |(topic, _)| placement_of(topic));
         for (subscription, stored @ Record { name, body, .. }) in &group.subscriptions {
-            let creation = Change {
-                kind: Kind::Subscription,
-                name: name.clone(),
-                expect: Expect::Absent,
-                body: Some(body.clone()),
-                effect: Effect::OpenQueue(group.extend_retention(queue_config(&record::decode(stored)?))),
-            };
-            let version = self.broker.change(creation, placement.into()).await?;
+            let creation = Change::new(
+                Kind::Subscription,
+                name.clone(),
+                Expect::Absent,
+                Some(body.clone()),
+                Effect::OpenQueue(group.extend_retention(queue_config(&record::decode(stored)?))),
+            );
+            let version = self.broker.change(creation.placed(placement)).await?;
             if subscription.detached {
                 let effect = Effect::DetachQueue(queue_ref(subscription));
                 self.change(Kind::Subscription, name, Some(version), Some(body.clone()), effect).await?;

@@ -276,7 +276,7 @@ async fn edit_record(broker: &dyn Engine, kind: Kind, name: &str, edit: impl FnO
     let (mut record, version) = read_record(broker, kind, name).await;
     edit(&mut record);
     let (expect, body) = (Expect::Version(version), Some(record.to_string().into()));
-    broker.change(Change { kind, name: name.into(), expect, body, effect: Effect::None }, Default::default()).await.unwrap();
+    broker.change(Change::new(kind, name.into(), expect, body, Effect::None)).await.unwrap();
     record
 }
 
@@ -333,9 +333,8 @@ async fn check_undo(directory: &Path, redis_url: Option<&str>) {
         let mut body: Value = serde_json::from_slice(&record.body).unwrap();
         body["resource"]["expire_time_ms"] = (1u64 << 45).into();
         let expect = Expect::Version(record.version);
-        let change =
-            Change { kind: Kind::Snapshot, name: record.name, expect, body: Some(body.to_string().into()), effect: Effect::None };
-        store.server.broker().change(change, Default::default()).await.unwrap();
+        let change = Change::new(Kind::Snapshot, record.name, expect, Some(body.to_string().into()), Effect::None);
+        store.server.broker().change(change).await.unwrap();
     }
     store.close().await;
 
@@ -401,10 +400,7 @@ async fn record_fixture_freezes_its_store() {
             let mut resource: Value = record::decode(&found).unwrap();
             resource[field] = resource[field].as_u64().map(|ms| ms + 36_500 * 86_400_000).into();
             let (expect, body) = (Expect::Version(found.version), record::encode(&resource).ok());
-            broker
-                .change(Change { kind, name: found.name, expect, body, effect: Effect::None }, Default::default())
-                .await
-                .unwrap();
+            broker.change(Change::new(kind, found.name, expect, body, Effect::None)).await.unwrap();
         }
     }
     broker.close().await;

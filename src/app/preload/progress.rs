@@ -106,7 +106,7 @@ impl Stored {
         if *progress != self.progress {
             let is_empty = *progress == Progress::default();
             let body = (!is_empty).then(|| record::encode(progress)).transpose().map_err(broker_error)?;
-            let version = broker.change(records::change(PRELOAD_PROGRESS, self.version, body), Default::default()).await?;
+            let version = broker.change(records::change(PRELOAD_PROGRESS, self.version, body)).await?;
 
             self.version = if is_empty { ABSENT } else { version };
             self.progress = progress.clone();

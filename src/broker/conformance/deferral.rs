@@ -269,7 +269,7 @@ pub async fn a_session_at_the_limit_is_woken_by_the_ack_of_another(rigs: Rigs) {
 async fn wake(rig: &Rig, config: QueueConfig) {
     let version = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap().version;
     let update = change(Kind::Subscription, "s1", Expect::Version(version), true, Effect::OpenQueue(config));
-    rig.broker.change(update, crate::broker::ChangeOptions { wakes_deferred: true, ..Default::default() }).await.unwrap();
+    rig.broker.change(update.waking_deferred()).await.unwrap();
 }
 
 /// A cutoff at the present that spares the messages whose text starts with a plus sign.

@@ -1137,7 +1137,7 @@ pub async fn a_deleted_topic_is_reopened_under_its_queues(rigs: Rigs) {
             rig.snapshot(1, &kept).await;
         }
         let effect = Effect::OpenTopic(TopicConfig { topic: rig.topic.clone(), retention_ms: None });
-        rig.broker.change(change(Kind::Topic, "topic", Expect::Absent, true, effect), Placement::Former.into()).await.unwrap();
+        rig.broker.change(change(Kind::Topic, "topic", Expect::Absent, true, effect).placed(Placement::Former)).await.unwrap();
 
         let route = rig.broker.route(&rig.topic).await.unwrap();
         assert_eq!(route.subscriptions.iter().map(|attached| attached.incarnation).collect::<Vec<_>>(), [1]);

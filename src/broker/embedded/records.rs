@@ -15,16 +15,15 @@ impl Shared {
         Ok(self.log.durable(self.last_change.load(Ordering::Acquire)).await?)
     }
 
-    /// `wakes` also offers the deferred messages of the queue that the change configures.
-    pub(super) async fn change(&self, change: Change, wakes: bool) -> Result<u64, EngineError> {
-        let changed = self.try_change(change, wakes).await;
+    pub(super) async fn change(&self, change: Change) -> Result<u64, EngineError> {
+        let changed = self.try_change(change).await;
         if let Err(EngineError::Conflict(_) | EngineError::Gone) = changed {
             self.confirm_records().await?;
         }
         changed
     }
 
-    async fn try_change(&self, change: Change, wakes: bool) -> Result<u64, EngineError> {
+    async fn try_change(&self, change: Change) -> Result<u64, EngineError> {
         self.open()?;
         let (version, position) = {
             let mut state = self.state.lock();
@@ -40,7 +39,9 @@ impl Shared {
             let now_ms = self.tick(&mut state);
             state.prepare_change(&change.effect)?;
             // Waking comes first, because it does no harm if the change is then lost.
-            if wakes && let Effect::OpenQueue(config) = &change.effect {
+            if change.wakes_deferred
+                && let Effect::OpenQueue(config) = &change.effect
+            {
                 let queue = config.queue.incarnation;
                 self.record(&Op::Reschedule { now_ms, queue, change: Rescheduling::Wake }, false)?;
 

@@ -48,11 +48,11 @@ impl Engine for Counting {
         Ok(records)
     }
 
-    async fn change(&self, change: Change, options: ChangeOptions) -> Result<u64, EngineError> {
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
         if self.unavailable.get() == Some(&change.name) {
             return Err(EngineError::Unavailable("its shard is down".into()));
         }
-        self.inner.change(change, options).await
+        self.inner.change(change).await
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

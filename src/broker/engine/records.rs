@@ -66,19 +66,22 @@ pub struct Change {
     /// The new body; `None` deletes the record.
     pub body: Option<Bytes>,
     pub effect: Effect,
-}
-
-/// What a [`Change`] asks of the engine in addition to its effect.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct ChangeOptions {
     pub placement: Placement,
     /// Offers all deferred messages of the queue that the change configures. Backoffs are unaffected.
     pub wakes_deferred: bool,
 }
 
-impl From<Placement> for ChangeOptions {
-    fn from(placement: Placement) -> Self {
-        Self { placement, wakes_deferred: false }
+impl Change {
+    pub(crate) fn new(kind: Kind, name: String, expect: Expect, body: Option<Bytes>, effect: Effect) -> Self {
+        Self { kind, name, expect, body, effect, placement: Placement::default(), wakes_deferred: false }
+    }
+
+    pub(crate) fn placed(self, placement: Placement) -> Self {
+        Self { placement, ..self }
+    }
+
+    pub(crate) fn waking_deferred(self) -> Self {
+        Self { wakes_deferred: true, ..self }
     }
 }
 

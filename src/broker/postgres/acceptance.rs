@@ -40,15 +40,9 @@ pub(super) async fn check(server: &Server, connection: &Connection) -> Result<bo
 }
 
 pub(super) async fn record(broker: &Postgres) -> Result<(), EngineError> {
-    let change = Change {
-        kind: Kind::System,
-        name: RECORD.into(),
-        expect: Expect::Absent,
-        body: Some(Bytes::new()),
-        effect: Effect::None,
-    };
+    let change = Change::new(Kind::System, RECORD.into(), Expect::Absent, Some(Bytes::new()), Effect::None);
 
-    match broker.change(change, Default::default()).await {
+    match broker.change(change).await {
         Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
         Err(error) => Err(error),
     }

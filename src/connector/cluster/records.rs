@@ -13,12 +13,12 @@ pub const ABSENT: u64 = 0;
 
 /// Creates or renews a record that has `version`. Returns its new version.
 pub async fn write(broker: &dyn Engine, name: &str, version: u64, body: Bytes) -> Result<u64, EngineError> {
-    broker.change(change(name, version, Some(body)), Default::default()).await
+    broker.change(change(name, version, Some(body))).await
 }
 
 /// A failure is only logged: another node has deleted the record already, or will later.
 pub async fn delete(broker: &dyn Engine, name: &str, version: u64) {
-    if let Err(error) = broker.change(change(name, version, None), Default::default()).await {
+    if let Err(error) = broker.change(change(name, version, None)).await {
         tracing::debug!(%error, name, "cannot delete a node's record");
     }
 }
@@ -29,5 +29,5 @@ pub async fn list(broker: &dyn Engine, prefix: &str) -> Result<Vec<Record>, Engi
 
 pub fn change(name: &str, version: u64, body: Option<Bytes>) -> Change {
     let expect = if version == ABSENT { Expect::Absent } else { Expect::Version(version) };
-    Change { kind: Kind::System, name: name.to_owned(), expect, body, effect: Effect::None }
+    Change::new(Kind::System, name.to_owned(), expect, body, Effect::None)
 }

@@ -99,7 +99,7 @@ impl Resources {
         former: Option<u64>,
     ) -> Result<u64, ConnectorError> {
         self.check_archived(&resource).await?;
-        let (change, placement) = self.creation_of(&mut resource, former).await?;
+        let change = self.creation_of(&mut resource, former).await?;
 
         // The policy comes first, because a repeated restore does not touch a resource that exists.
         if let Some(policy) = policy.clone() {
@@ -109,7 +109,7 @@ impl Resources {
         if let Archived::Subscription(stored) = &resource {
             self.catalog.yield_to_publishes(&stored.subscription.topic).await;
         }
-        self.catalog.change_with(change, placement.into()).await.map_err(|error| match error {
+        self.catalog.change(change).await.map_err(|error| match error {
             EngineError::Conflict(_) => ConnectorError::Exists(resource.name().to_owned()),
             error => error.into(),
         })?;
@@ -129,7 +129,7 @@ impl Resources {
     }
 
     /// Gives a resource its identity in this deployment. A schema keeps its own, so that the topics that used it work again.
-    async fn creation_of(&self, resource: &mut Archived, former: Option<u64>) -> Result<(Change, Placement), ConnectorError> {
+    async fn creation_of(&self, resource: &mut Archived, former: Option<u64>) -> Result<Change, ConnectorError> {
         let (body, effect, placement) = match resource {
             Archived::Schema(schema) => (record::encode(schema)?, Effect::None, Placement::default()),
             Archived::Topic(stored) => {
@@ -157,6 +157,6 @@ impl Resources {
         };
 
         let name = resource.name().to_owned();
-        Ok((Change { kind: resource.kind(), name, expect: Expect::Absent, body: Some(body), effect }, placement))
+        Ok(Change::new(resource.kind(), name, Expect::Absent, Some(body), effect).placed(placement))
     }
 }

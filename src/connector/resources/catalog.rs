@@ -26,7 +26,7 @@ use super::{
     topics::StoredTopic,
 };
 use crate::{
-    broker::{Change, ChangeOptions, Engine, EngineError, Event, Kind, QueueRef, Record, TopicRef},
+    broker::{Change, Engine, EngineError, Event, Kind, QueueRef, Record, TopicRef},
     connector::{
         ConnectorError,
         observer::meters::{Meters, TopicMeter},
@@ -430,11 +430,6 @@ impl Catalog {
     /// Carries out a change and forgets the resource. The change goes on if the caller stops waiting, so that a remembered
     /// entry can't outlive it.
     pub async fn change(self: &Arc<Self>, change: Change) -> Result<u64, EngineError> {
-        self.change_with(change, ChangeOptions::default()).await
-    }
-
-    /// The same, with options for the engine.
-    pub(super) async fn change_with(self: &Arc<Self>, change: Change, options: ChangeOptions) -> Result<u64, EngineError> {
         let broker = self.broker.as_ref();
         let change = match change.kind {
             Kind::Topic => record::preserve_unknown_fields::<StoredTopic>(broker, change).await?,
@@ -447,7 +442,7 @@ impl Catalog {
         let task = crate::util::task::spawn(async move {
             let (kind, name) = (change.kind, change.name.clone());
             let is_kept = matches!(kind, Kind::Topic | Kind::Subscription) && change.body.is_some();
-            let outcome = catalog.broker.change(change, options).await;
+            let outcome = catalog.broker.change(change).await;
             if let Ok(version) = outcome
                 && is_kept
             {
@@ -569,12 +564,12 @@ mod tests {
         let catalog = Arc::new(Catalog::new(Embedded::memory()));
         let create = |kind| {
             let body = Some(record::encode(&0).unwrap());
-            Change { kind, name: "name".into(), expect: Expect::Absent, body, effect: Effect::None }
+            Change::new(kind, "name".into(), Expect::Absent, body, Effect::None)
         };
         catalog.change(create(Kind::Policy)).await.unwrap();
 
         for kind in [Kind::Snapshot, Kind::Schema] {
-            catalog.broker.change(create(kind), ChangeOptions::default()).await.unwrap();
+            catalog.broker.change(create(kind)).await.unwrap();
             catalog.read::<i32>(kind, "name").await.unwrap().unwrap();
             assert_eq!(catalog.confirmed.read().len(), 1);
 

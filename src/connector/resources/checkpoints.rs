@@ -130,7 +130,7 @@ impl Resources {
     }
 
     pub(crate) async fn finish_restore(&self, claim: Claim) -> Result<(), ConnectorError> {
-        match self.broker.change(records::change(&record_name(claim.run), claim.version, None), Default::default()).await {
+        match self.broker.change(records::change(&record_name(claim.run), claim.version, None)).await {
             Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }

@@ -53,7 +53,7 @@ impl Resources {
         let version = self.catalog.version(Kind::System, &name).await?;
         if *status != Status::default() || version.is_some() {
             let body = (*status != Status::default()).then(|| record::encode(status)).transpose()?;
-            broker.change(records::change(&name, version.unwrap_or(records::ABSENT), body), Default::default()).await?;
+            broker.change(records::change(&name, version.unwrap_or(records::ABSENT), body)).await?;
         }
         Ok(())
     }

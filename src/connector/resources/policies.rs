@@ -189,9 +189,9 @@ impl Resources {
             self.check_roles(&policy.bindings, &stored)?;
             policy.bindings = without_duplicates(policy.bindings);
             let body = Some(record::encode(&Stored { incarnation, policy: policy.clone() })?);
-            let change = Change { kind: Kind::Policy, name: resource.name.clone(), expect, body, effect: Effect::None };
+            let change = Change::new(Kind::Policy, resource.name.clone(), expect, body, Effect::None);
             let change = record::preserve_unknown_fields::<Stored>(self.broker.as_ref(), change).await?;
-            match self.broker.change(change, Default::default()).await {
+            match self.broker.change(change).await {
                 Ok(version) => return Ok((policy, etag(version))),
                 Err(EngineError::Conflict(_)) => {}
                 Err(error) => return Err(error.into()),
@@ -216,9 +216,7 @@ impl Resources {
         }
 
         let body = Some(record::encode(&Stored { incarnation, policy })?);
-        self.broker
-            .change(Change { kind: Kind::Policy, name: resource.name, expect, body, effect: Effect::None }, Default::default())
-            .await?;
+        self.broker.change(Change::new(Kind::Policy, resource.name, expect, body, Effect::None)).await?;
         Ok(())
     }
 
@@ -238,8 +236,8 @@ impl Resources {
             }
 
             let body = Some(record::encode(&Stored { incarnation, policy: prepared.clone() })?);
-            let change = Change { kind: Kind::Policy, name: resource.name.clone(), expect, body, effect: Effect::None };
-            match self.broker.change(change, Default::default()).await {
+            let change = Change::new(Kind::Policy, resource.name.clone(), expect, body, Effect::None);
+            match self.broker.change(change).await {
                 Ok(_) => return Ok(()),
                 Err(EngineError::Conflict(_)) => retries.spend().await?,
                 Err(error) => return Err(error.into()),

@@ -191,7 +191,7 @@ impl Resources {
     async fn write_schema(&self, schema: &Schema, expect: Expect) -> Result<u64, EngineError> {
         let body = record::encode(schema).map_err(|e| EngineError::Corrupt(e.to_string()))?;
         let name = schema.name.to_string();
-        self.catalog.change(Change { kind: Kind::Schema, name, expect, body: Some(body), effect: Effect::None }).await
+        self.catalog.change(Change::new(Kind::Schema, name, expect, Some(body), Effect::None)).await
     }
 
     pub(in crate::connector) async fn read_schema(&self, name: &SchemaName) -> Result<(Schema, u64), ConnectorError> {

@@ -124,13 +124,13 @@ impl Resources {
             labels,
         };
         let created = StoredSnapshot { snapshot: snapshot.clone(), sources: stored.sources_of_snapshot(now_ms) };
-        let change = Change {
-            kind: Kind::Snapshot,
-            name: name.to_string(),
-            expect: Expect::Absent,
-            body: Some(record::encode(&created)?),
-            effect: Effect::TakeSnapshot { snapshot: snapshot.incarnation, queue: queue_ref(subscription) },
-        };
+        let change = Change::new(
+            Kind::Snapshot,
+            name.to_string(),
+            Expect::Absent,
+            Some(record::encode(&created)?),
+            Effect::TakeSnapshot { snapshot: snapshot.incarnation, queue: queue_ref(subscription) },
+        );
         let mut retries = RetryBudget::default();
         loop {
             match self.catalog.change(change.clone()).await {
@@ -238,13 +238,13 @@ impl Resources {
             for field in merge(&paths, &mut merged, &draft) {
                 set(&mut next, field, &merged, now_ms, &self.options)?;
             }
-            let change = Change {
-                kind: Kind::Snapshot,
-                name: name.to_string(),
-                expect: Expect::Version(version),
-                body: Some(record::encode(&next)?),
-                effect: Effect::None,
-            };
+            let change = Change::new(
+                Kind::Snapshot,
+                name.to_string(),
+                Expect::Version(version),
+                Some(record::encode(&next)?),
+                Effect::None,
+            );
             match self.catalog.change(change).await {
                 Ok(_) => return self.snapshot_view(next).await,
                 Err(EngineError::Conflict(_)) => {}

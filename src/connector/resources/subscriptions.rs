@@ -106,15 +106,15 @@ impl Resources {
             Ok(status) => self.set_export_status(stored.subscription.incarnation, &status).await?,
             Err(rejection) => return Ok(Err(rejection)),
         }
-        let change = Change {
-            kind: Kind::Subscription,
-            name: name.to_string(),
-            expect: Expect::Absent,
-            body: Some(record::encode(&stored)?),
-            effect: Effect::OpenQueue(config(&stored)),
-        };
+        let change = Change::new(
+            Kind::Subscription,
+            name.to_string(),
+            Expect::Absent,
+            Some(record::encode(&stored)?),
+            Effect::OpenQueue(config(&stored)),
+        );
         self.catalog.yield_to_publishes(&topic).await;
-        match self.catalog.change_with(change, placement_of(&parent).into()).await {
+        match self.catalog.change(change.placed(placement_of(&parent))).await {
             Ok(_) => {
                 self.record_creation(stored.subscription.incarnation);
                 self.align_after_change(&stored).await;
@@ -427,7 +427,7 @@ impl Resources {
 
 fn update(next: &Stored, version: u64, effect: Effect) -> Result<Change, ConnectorError> {
     let name = next.subscription.name.to_string();
-    Ok(Change { kind: Kind::Subscription, name, expect: Expect::Version(version), body: Some(record::encode(next)?), effect })
+    Ok(Change::new(Kind::Subscription, name, Expect::Version(version), Some(record::encode(next)?), effect))
 }
 
 fn was_written(outcome: Result<u64, EngineError>) -> Result<bool, ConnectorError> {

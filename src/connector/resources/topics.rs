@@ -113,13 +113,7 @@ pub(crate) struct StoredTopic {
 /// The change that writes a topic's record, if what it expects is there.
 fn written(stored: &StoredTopic, expect: Expect) -> Result<Change, ConnectorError> {
     let topic = &stored.topic;
-    Ok(Change {
-        kind: Kind::Topic,
-        name: topic.name.to_string(),
-        expect,
-        body: Some(record::encode(stored)?),
-        effect: Effect::OpenTopic(config(topic)),
-    })
+    Ok(Change::new(Kind::Topic, topic.name.to_string(), expect, Some(record::encode(stored)?), Effect::OpenTopic(config(topic))))
 }
 
 /// A topic as it is shown: with what depends on its schema.
@@ -390,7 +384,7 @@ impl Resources {
         effect: Effect,
     ) -> Result<bool, ConnectorError> {
         for effect in [effect, Effect::None] {
-            let change = Change { kind, name: name.to_owned(), expect: Expect::Version(version), body: None, effect };
+            let change = Change::new(kind, name.to_owned(), Expect::Version(version), None, effect);
             match self.catalog.change(change).await {
                 Ok(_) => {
                     self.remove_policy_of(name).await;

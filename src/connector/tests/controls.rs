@@ -24,7 +24,7 @@ async fn an_invalid_label_from_an_earlier_release_is_kept_and_has_no_effect() {
     let subscription = Subscription { labels: labelled(&[invalid]).labels, ..rig.subscription("s11", "t11").await };
     let (name, body) = (subscription.name.to_string(), Some(record::encode(&subscription).unwrap()));
     let expect = Expect::Version(rig.broker.get(Kind::Subscription, &name).await.unwrap().unwrap().version);
-    let change = Change { kind: Kind::Subscription, name, expect, body, effect: Effect::None };
+    let change = Change::new(Kind::Subscription, name, expect, body, Effect::None);
     rig.connector.resources.catalog.change(change).await.unwrap();
 
     set_labels(&rig.connector, &[invalid, ("team", "shop")]).await.unwrap();

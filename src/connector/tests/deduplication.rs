@@ -25,7 +25,7 @@ async fn a_topic_with_an_invalid_label_from_an_earlier_release_keeps_working() {
     let topic = Topic { labels: labelled(&invalid).labels, ..rig.topic("t11").await };
     let (name, body) = (topic.name.to_string(), Some(record::encode(&topic).unwrap()));
     let expect = Expect::Version(rig.broker.get(Kind::Topic, &name).await.unwrap().unwrap().version);
-    rig.connector.resources.catalog.change(Change { kind: Kind::Topic, name, expect, body, effect: Effect::None }).await.unwrap();
+    rig.connector.resources.catalog.change(Change::new(Kind::Topic, name, expect, body, Effect::None)).await.unwrap();
     assert!(!is_detecting(&rig.connector).await);
 
     let update = async |draft, path| rig.connector.update_topic(draft, &mask(&[path])).await;

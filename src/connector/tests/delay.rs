@@ -207,9 +207,8 @@ impl Site {
         json["resource"]["message_retention_ms"] = subscription.message_retention_ms.into();
 
         let body = Some(json.to_string().into());
-        let change =
-            Change { kind: Kind::Subscription, name: stored.name, expect: Expect::Version(stored.version), body, effect };
-        broker.change(change, crate::broker::ChangeOptions { wakes_deferred: true, ..Default::default() }).await.unwrap();
+        let change = Change::new(Kind::Subscription, stored.name, Expect::Version(stored.version), body, effect);
+        broker.change(change.waking_deferred()).await.unwrap();
         found_ms
     }
 
@@ -223,8 +222,8 @@ impl Site {
 
         let expect = Expect::Version(stored.version);
         let body = Some(json.to_string().into());
-        let change = Change { kind: Kind::Subscription, name: stored.name, expect, body, effect: Effect::None };
-        broker.change(change, Default::default()).await.unwrap();
+        let change = Change::new(Kind::Subscription, stored.name, expect, body, Effect::None);
+        broker.change(change).await.unwrap();
     }
 
     async fn backlog(&self) -> Backlog {

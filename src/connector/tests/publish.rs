@@ -188,8 +188,8 @@ async fn a_damaged_subscription_record_stops_publishing_rather_than_losing_its_m
     let (kind, name) = (Kind::Subscription, subscription.name.to_string());
     let version = rig.broker.get(kind, &name).await.unwrap().unwrap().version;
     let body = Some(Bytes::from_static(b"{\"format\":9}"));
-    let change = crate::broker::Change { kind, name, expect: Expect::Version(version), body, effect: Effect::None };
-    rig.broker.change(change, Default::default()).await.unwrap();
+    let change = crate::broker::Change::new(kind, name, Expect::Version(version), body, Effect::None);
+    rig.broker.change(change).await.unwrap();
     rig.connector.resources.forget_subscription(&subscription.name);
     let Err(Error::Internal(text)) = rig.connector.publish(&topic_name("t11"), vec![message("a")]).await else {
         panic!("published")

@@ -127,11 +127,8 @@ impl Keys {
             }
 
             let (kind, name, body) = (Kind::System, PUSH_KEYS.to_owned(), Some(record::encode(&next)?));
-            let change = Change { kind, name, expect, body, effect: Effect::None };
-            match broker
-                .change(record::preserve_unknown_fields::<Vec<Stored>>(broker.as_ref(), change).await?, Default::default())
-                .await
-            {
+            let change = Change::new(kind, name, expect, body, Effect::None);
+            match broker.change(record::preserve_unknown_fields::<Vec<Stored>>(broker.as_ref(), change).await?).await {
                 Ok(_) => return KeySet::read(&next),
                 // Another node was first.
                 Err(EngineError::Conflict(_)) => {}

@@ -94,12 +94,6 @@ pub struct Earlier {
     pub waiting: Vec<u64>,
 }
 
-pub struct ChangeOptions {
-    pub wakes_deferred: bool,
-    /// For a snapshot.
-    pub rejected: Option<Box<Rejected>>,
-}
-
 pub enum Call {
     Settle(Settlement, Urgency, Reply<Vec<Outcome>>),
     AckOrder(Vec<LeaseToken>, Reply<Vec<Outcome>>),
@@ -121,7 +115,8 @@ pub enum Call {
     Discard(SeqSet, Reply<()>),
     /// The seek skips the positions in the set.
     Seek(SeekTarget, SeqSet, Option<Filter>, Reply<()>),
-    Change(Change, ChangeOptions, Reply<u64>),
+    /// A snapshot comes with what the filter rejected.
+    Change(Change, Option<Box<Rejected>>, Reply<u64>),
 }
 
 impl Call {

@@ -213,9 +213,9 @@ impl<'a> Step<'a> {
                 Call::Seek(target, skipped, filter, reply) => {
                     reply.value = self.seek(*target, skipped, filter.as_ref()).await?.then_some(()).ok_or(EngineError::Gone);
                 }
-                Call::Change(change, options, reply) => {
-                    self.change(&change.effect, reply.value.clone()?, options.rejected.as_deref()).await?;
-                    if options.wakes_deferred {
+                Call::Change(change, rejected, reply) => {
+                    self.change(&change.effect, reply.value.clone()?, rejected.as_deref()).await?;
+                    if change.wakes_deferred {
                         self.wake_deferred();
                     }
                 }

@@ -64,8 +64,8 @@ impl Engine for Pair {
         self.next().list(kind, prefix, after, limit).await
     }
 
-    async fn change(&self, change: Change, options: crate::broker::ChangeOptions) -> Result<u64, EngineError> {
-        self.next().change(change, options).await
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
+        self.next().change(change).await
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

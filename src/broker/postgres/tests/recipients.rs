@@ -166,8 +166,7 @@ async fn a_snapshot_that_a_seek_overtakes_reads_its_verdicts_again_without_the_c
     rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(8), None).await.unwrap();
     let effect = Effect::TakeSnapshot { snapshot: 9, queue: queue.clone() };
     let snapshot = change(Kind::Snapshot, "snapshot9", Expect::Absent, true, effect);
-    let options = ChangeOptions { wakes_deferred: false, rejected };
-    assert_eq!(rig.broker.node.call(&queue, |reply| Call::Change(snapshot, options, reply)).await, Err(EngineError::Stale));
+    assert_eq!(rig.broker.node.call(&queue, |reply| Call::Change(snapshot, rejected, reply)).await, Err(EngineError::Stale));
 
     // The record was rolled back, so the name is free.
     rig.snapshot(9, &queue).await;

@@ -38,8 +38,8 @@ pub const STALE_INTENT_SECONDS: u64 = 10;
 impl Catalog {
     /// Returns once the change is durable, or the state that ruled it out is: a retry conflicts with its own first attempt, which
     /// the replicas may lack.
-    pub async fn change(&self, change: Change, placement: Placement) -> Result<u64, EngineError> {
-        let colocates = placement == Placement::Colocated && self.executor.shards.is_cluster();
+    pub async fn change(&self, change: Change) -> Result<u64, EngineError> {
+        let colocates = change.placement == Placement::Colocated && self.executor.shards.is_cluster();
         let queue = match (&change.effect, change.expect) {
             (Effect::OpenQueue(config), Expect::Absent) if colocates => Some(keys::colocated_key(config)),
             (Effect::OpenQueue(config), Expect::Absent) => Some(keys::queue_key(&config.queue)),
@@ -54,7 +54,7 @@ impl Catalog {
                 Some(lost) => cover(writer, None, self.registered_topic(&lost.key).await?.as_deref()).await?,
                 None => cover(writer, queue.as_deref(), topic_key_in(&change.effect).as_deref()).await?,
             }
-            match self.begin_and_complete(writer, &change, queue.as_deref(), lost.as_deref(), placement).await {
+            match self.begin_and_complete(writer, &change, queue.as_deref(), lost.as_deref()).await {
                 result @ (Ok(_) | Err(EngineError::Conflict(_) | EngineError::Gone)) => Ok(result),
                 Err(error) => Err(error),
             }
@@ -68,9 +68,8 @@ impl Catalog {
         change: &Change,
         queue: Option<&str>,
         lost: Option<&QueueView>,
-        placement: Placement,
     ) -> Result<u64, EngineError> {
-        let topic = match placement {
+        let topic = match change.placement {
             Placement::Former => topic_key_in(&change.effect),
             Placement::Colocated | Placement::Spread => self.snapshot_topic(&change.effect).await?,
         };

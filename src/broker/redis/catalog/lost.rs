@@ -9,7 +9,7 @@ use redis::{Cmd, Value, cmd};
 
 use super::{Catalog, notes::Note};
 use crate::broker::{
-    Change, Effect, EngineError, Event, Expect, Kind, Placement, Record,
+    Change, Effect, EngineError, Event, Expect, Kind, Record,
     redis::{
         codec::foreign_data,
         keys,
@@ -89,9 +89,8 @@ impl Catalog {
             return Ok(false);
         }
 
-        let change =
-            Change { kind, name: name.clone(), expect: Expect::Version(record.version), body: Some(record.body), effect };
-        match self.change(change, Placement::default()).await {
+        let change = Change::new(kind, name.clone(), Expect::Version(record.version), Some(record.body), effect);
+        match self.change(change).await {
             Ok(_) if !is_present => {
                 tracing::warn!(name, "Redis lost this resource's data; it is reopened empty");
                 Ok(true)

@@ -110,7 +110,7 @@ async fn a_detach_removes_the_lines_in_several_calls() {
     let version = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap().version;
     let detach = change(Kind::Subscription, "s1", Expect::Version(version), true, Effect::DetachQueue(queue.clone()));
     let meanwhile = async { assert!(lines(&server) > 0) };
-    proxy.overtake("landline_continue_scans", slow.change(detach, Default::default()), meanwhile).await.unwrap();
+    proxy.overtake("landline_continue_scans", slow.change(detach), meanwhile).await.unwrap();
 
     assert_eq!(lines(&server), 0);
 }

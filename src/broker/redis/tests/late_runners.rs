@@ -62,7 +62,7 @@ async fn a_late_create_does_not_take_the_messages_of_its_successor() {
             apply(&rig, Kind::Subscription, "s1", Effect::CloseQueue(rig.config(1).queue)).await;
             apply(&rig, Kind::Subscription, "s1", Effect::OpenQueue(rig.config(2))).await;
         };
-        proxy.overtake(step, late.change(create, Default::default()), recreate).await.unwrap();
+        proxy.overtake(step, late.change(create), recreate).await.unwrap();
 
         assert_eq!(rig.broker.route(&rig.topic).await.unwrap().subscriptions[0].incarnation, 2, "{step}");
     }
@@ -83,7 +83,7 @@ async fn a_late_update_does_not_restore_a_shorter_retention() {
             take_over(&rig, kind, name).await;
             apply(&rig, kind, name, retain(600_000)).await;
         };
-        proxy.overtake(step, late.change(shorten, Default::default()), lengthen).await.unwrap();
+        proxy.overtake(step, late.change(shorten), lengthen).await.unwrap();
 
         rig.publish(&["m"]).await;
         rig.ack(&queue, &rig.pull(&queue, 1).await).await;
@@ -106,7 +106,7 @@ async fn a_late_run_does_not_change_a_complete_snapshot() {
             take_over(&rig, Kind::Snapshot, "snapshot9").await;
             rig.ack(&queue, &rig.pull(&queue, 1).await).await;
         };
-        proxy.overtake(step, late.change(take_snapshot(&queue), Default::default()), complete_and_consume).await.unwrap();
+        proxy.overtake(step, late.change(take_snapshot(&queue)), complete_and_consume).await.unwrap();
 
         assert_eq!(server.payloads().len(), 1, "{step}");
         rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
@@ -121,7 +121,7 @@ async fn a_snapshot_whose_copies_are_lost_is_taken_again() {
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["m"]).await;
     let lose = async { delete_like(&server, "*:sn:9") };
-    proxy.overtake("landline_seal_snapshot", late.change(take_snapshot(&queue), Default::default()), lose).await.unwrap();
+    proxy.overtake("landline_seal_snapshot", late.change(take_snapshot(&queue)), lose).await.unwrap();
 
     rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["m"]);
@@ -136,10 +136,7 @@ async fn a_late_run_does_not_revive_a_deleted_snapshot() {
         take_over(&rig, Kind::Snapshot, "snapshot9").await;
         drop_snapshot(&rig).await;
     };
-    proxy
-        .overtake("landline_open_snapshot", late.change(take_snapshot(&queue), Default::default()), complete_and_delete)
-        .await
-        .unwrap_err();
+    proxy.overtake("landline_open_snapshot", late.change(take_snapshot(&queue)), complete_and_delete).await.unwrap_err();
 
     rig.publish(&["m"]).await;
     assert_eq!(server.payloads().len(), 1, "the topic keeps messages for the snapshot");

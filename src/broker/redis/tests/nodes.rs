@@ -121,7 +121,7 @@ async fn a_record_is_changed_once_by_whoever_comes_first() {
     let (a, b) = pair().await;
     let make = |rig: &Rig| {
         let broker = rig.broker.clone();
-        async move { broker.change(change(Kind::Schema, "schema", Expect::Absent, true, Effect::None), Default::default()).await }
+        async move { broker.change(change(Kind::Schema, "schema", Expect::Absent, true, Effect::None)).await }
     };
     let (one, two) = tokio::join!(make(&a), make(&b));
     let version = one.clone().or(two.clone()).unwrap();

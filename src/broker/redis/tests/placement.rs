@@ -27,7 +27,7 @@ async fn has_placements(rig: &Rig) -> bool {
 pub async fn spread_queue(rig: &Rig, number: u64) -> QueueRef {
     let config = rig.config(number);
     let creation = change(Kind::Subscription, &format!("s{number}"), Expect::Absent, true, Effect::OpenQueue(config.clone()));
-    rig.broker.change(creation, Placement::Spread.into()).await.unwrap();
+    rig.broker.change(creation.placed(Placement::Spread)).await.unwrap();
     config.queue
 }
 

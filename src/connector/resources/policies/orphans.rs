@@ -38,11 +38,7 @@ impl Resources {
         }
 
         let expect = Expect::Version(found.version);
-        match self
-            .broker
-            .change(Change { kind: Kind::Policy, name: found.name, expect, body: None, effect: Effect::None }, Default::default())
-            .await
-        {
+        match self.broker.change(Change::new(Kind::Policy, found.name, expect, None, Effect::None)).await {
             Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -84,8 +80,8 @@ mod tests {
         // As an earlier release deletes.
         for name in [left, replaced] {
             let expect = Expect::Version(resources.read_subscription(name).await.unwrap().1);
-            let change = Change { kind: Kind::Subscription, name: name.to_string(), expect, body: None, effect: Effect::None };
-            resources.broker.change(change, Default::default()).await.unwrap();
+            let change = Change::new(Kind::Subscription, name.to_string(), expect, None, Effect::None);
+            resources.broker.change(change).await.unwrap();
         }
         rig.subscription("replaced", |_| {}).await;
         assert_eq!(names(resources).await.len(), 3);

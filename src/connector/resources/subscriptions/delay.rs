@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 
 use super::{Stored, config, intents::IntentStep, update, was_written};
 use crate::{
-    broker::{ChangeOptions, Effect, EngineError, Listing},
+    broker::{Effect, EngineError, Listing},
     connector::{
         ConnectorError, SubscriptionEntry,
         resources::{
@@ -68,7 +68,7 @@ impl Resources {
         next.follow_topic(self.topic_retention_ms(&next.subscription).await?);
         next.delay_history.release(ended, self.broker.now_ms());
         let change = update(next, version, Effect::OpenQueue(config(next)))?;
-        was_written(self.catalog.change_with(change, ChangeOptions { wakes_deferred: true, ..ChangeOptions::default() }).await)
+        was_written(self.catalog.change(change.waking_deferred()).await)
     }
 
     /// Records for how long some messages have held back their ordering keys.

@@ -279,17 +279,13 @@ mod tests {
 
         let bigquery_config = Some(BigQuery { table: "p.d.t".into(), ..BigQuery::default() });
         let stored = Stored::new(subscription, Export { bigquery_config, ..Export::default() });
-        let change =
-            |expect, body| Change { kind: Kind::System, name: name.to_string(), expect, body: Some(body), effect: Effect::None };
+        let change = |expect, body| Change::new(Kind::System, name.to_string(), expect, Some(body), Effect::None);
         let broker = Embedded::memory();
-        let version = broker.change(change(Expect::Absent, record::encode(&stored).unwrap()), Default::default()).await.unwrap();
+        let version = broker.change(change(Expect::Absent, record::encode(&stored).unwrap())).await.unwrap();
         let read = async || broker.get(Kind::System, name.as_str()).await.unwrap().unwrap();
         let old = Subscription { ack_deadline_seconds: 77, ..record::decode(&read().await).unwrap() };
         let update = change(Expect::Version(version), record::encode(&old).unwrap());
-        broker
-            .change(record::preserve_unknown_fields::<Subscription>(broker.as_ref(), update).await.unwrap(), Default::default())
-            .await
-            .unwrap();
+        broker.change(record::preserve_unknown_fields::<Subscription>(broker.as_ref(), update).await.unwrap()).await.unwrap();
         let updated: Stored = record::decode(&read().await).unwrap();
         assert_eq!((updated.subscription, updated.export), (old, stored.export));
     }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     audit,
     broker::{
-        ChangeOptions, Effect, EngineError, Expect, FAILOVER_TIME, Kind, Placement, QueueRef,
+        Effect, EngineError, Expect, FAILOVER_TIME, Kind, Placement, QueueRef,
         engine::{bulk::Load, pages::Pages},
     },
     connector::{
@@ -104,7 +104,7 @@ impl Resources {
                 },
             };
 
-            match self.broker.change(record.to_write(expect, effect)?, ChangeOptions::default()).await {
+            match self.broker.change(record.to_write(expect, effect)?).await {
                 Ok(_) => return Ok(Some(record)),
                 Err(EngineError::Conflict(_)) => retries.spend().await?,
                 // Deleting is how operators free space and remove what is damaged.

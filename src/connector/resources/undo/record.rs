@@ -197,13 +197,7 @@ impl UndoRecord {
     }
 
     pub(super) fn to_write(&self, expect: Expect, effect: Effect) -> Result<Change, ConnectorError> {
-        Ok(Change {
-            kind: Kind::Snapshot,
-            name: self.change.record_name.clone(),
-            expect,
-            body: Some(record::encode(self)?),
-            effect,
-        })
+        Ok(Change::new(Kind::Snapshot, self.change.record_name.clone(), expect, Some(record::encode(self)?), effect))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{PREFIX, UndoRecord};
 use crate::{
-    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, engine::pages::Pages},
+    broker::{Effect, EngineError, Expect, Kind, engine::pages::Pages},
     connector::resources::Resources,
     model::access::AccessPolicy,
 };
@@ -32,9 +32,7 @@ impl Resources {
 
             if is_changed {
                 let write = record.to_write(Expect::Version(found.version), Effect::None);
-                self.broker
-                    .change(write.map_err(|error| EngineError::Corrupt(error.to_string()))?, ChangeOptions::default())
-                    .await?;
+                self.broker.change(write.map_err(|error| EngineError::Corrupt(error.to_string()))?).await?;
             }
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use super::{PREFIX, UndoRecord, record::DeletedSchema};
 use crate::{
-    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, engine::pages::Pages},
+    broker::{Effect, EngineError, Expect, Kind, engine::pages::Pages},
     connector::{
         ConnectorError,
         resources::{Resources, archived::Archived},
@@ -32,7 +32,7 @@ impl Resources {
             record.schema = Some(DeletedSchema { definition: schema.clone(), policy: policy.clone() });
 
             let write = record.to_write(Expect::Version(found.version), Effect::None)?;
-            match self.broker.change(write, ChangeOptions::default()).await {
+            match self.broker.change(write).await {
                 Ok(_) => {}
                 Err(EngineError::Conflict(_)) => return Ok(false),
                 Err(EngineError::Full(_)) => {

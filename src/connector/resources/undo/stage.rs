@@ -27,7 +27,7 @@ use super::{
     tombstones::{MissingTombstones, Removal},
 };
 use crate::{
-    broker::{ChangeOptions, Effect, EngineError, Expect, Kind},
+    broker::{Effect, EngineError, Expect, Kind},
     connector::{ConnectorError, resources::Resources},
     model::{TopicName, incomplete::BY_UNDO},
 };
@@ -203,7 +203,7 @@ impl Resources {
         }
 
         let write = record.to_write(Expect::Version(record.change.version), effect)?;
-        record.change.version = match self.broker.change(write, ChangeOptions::default()).await {
+        record.change.version = match self.broker.change(write).await {
             Ok(version) => version,
             Err(EngineError::Conflict(_)) => return Ok(None),
             Err(error) => return Err(error.into()),

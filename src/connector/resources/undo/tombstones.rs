@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use super::{PREFIX, RecordedChange, Stage, UndoRecord};
 use crate::{
-    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, engine::pages::Pages},
+    broker::{Effect, EngineError, Expect, Kind, engine::pages::Pages},
     connector::{ConnectorError, resources::Resources},
 };
 
@@ -46,7 +46,7 @@ impl Resources {
         record.change.stage = Stage::Discarded;
         record.change.backlog = None;
 
-        match self.broker.change(record.to_write(Expect::Absent, Effect::None)?, ChangeOptions::default()).await {
+        match self.broker.change(record.to_write(Expect::Absent, Effect::None)?).await {
             // After a conflict, another attempt at the same change has written the record.
             Ok(_) | Err(EngineError::Conflict(_)) => {}
             Err(EngineError::Full(_)) => missing.add(record.change),

@@ -45,8 +45,8 @@ impl Site {
         }
 
         let body = Some(record::encode(&stored).unwrap());
-        let change = Change { kind: Kind::Subscription, name: name.to_string(), expect: Expect::Version(version), body, effect };
-        self.node().engine().change(change, Default::default()).await.unwrap();
+        let change = Change::new(Kind::Subscription, name.to_string(), Expect::Version(version), body, effect);
+        self.node().engine().change(change).await.unwrap();
     }
 }
 

@@ -105,13 +105,7 @@ async fn a_replay_reads_the_topic_after_an_update_by_release_0_5(site: &mut Site
     let stored = broker.get(Kind::Subscription, site.name().as_str()).await.unwrap().unwrap();
     let effect = Effect::OpenQueue(QueueConfig { retain_acked: false, ..queue_config(&record::decode(&stored).unwrap()) });
     let expect = Expect::Version(stored.version);
-    broker
-        .change(
-            Change { kind: Kind::Subscription, name: stored.name, expect, body: Some(stored.body), effect },
-            Default::default(),
-        )
-        .await
-        .unwrap();
+    broker.change(Change::new(Kind::Subscription, stored.name, expect, Some(stored.body), effect)).await.unwrap();
 
     assert_eq!(site.replay(HOUR_MS).await, [0]);
 }

@@ -403,7 +403,7 @@ impl World {
         let version = self.clients.versions.get(&resource).copied();
         let expect = version.map_or(Expect::Absent, Expect::Version);
         let change = change(resource.0, &resource.1.to_string(), expect, version.is_none(), effect);
-        let result = self.wait(self.broker().change(change, Default::default())).await;
+        let result = self.wait(self.broker().change(change)).await;
         match self.success(result) {
             Some(_) if version.is_some() => self.clients.versions.remove(&resource),
             Some(version) => self.clients.versions.insert(resource, version),
