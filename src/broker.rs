@@ -28,7 +28,7 @@ pub(crate) use self::{
             AckOrder, Backoff, DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseMode, LeaseToken, Leased, Outcome,
             SeekTarget, Urgency,
         },
-        publishing::{Append, AppendOptions, Appended, Attached, MAX_ROUTE_HOLD, Route, Target},
+        publishing::{Append, Appended, Attached, MAX_ROUTE_HOLD, Route, Target},
         records::{
             Change, Effect, Event, Expect, Identity, Kind, Placement, QueueConfig, QueueRef, Record, TopicConfig, TopicRef,
         },

@@ -31,14 +31,11 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 
 use super::{
-    Append, AppendOptions, Appended, Backoff, Change, ClientTag, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError,
-    Expect, Kind, LeaseMode, LeaseToken, Leased, Outcome, Peek, PeekRequest, Placement, QueueConfig, QueueRef, Session, Target,
-    TopicConfig, TopicRef,
+    Append, Appended, Backoff, Change, ClientTag, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError, Expect, Kind,
+    LeaseMode, LeaseToken, Leased, Outcome, Peek, PeekRequest, Placement, QueueConfig, QueueRef, Session, Target, TopicConfig,
+    TopicRef,
     common::matches::{FilteredQueues, Matches, complement},
-    engine::{
-        deduplication::{Deduplicated, Keys},
-        room::Room,
-    },
+    engine::{deduplication::Keys, room::Room},
     next_session_id,
 };
 use crate::{
@@ -113,12 +110,8 @@ pub async fn expect<T>(what: &str, event: impl Future<Output = T>) -> T {
 /// Calls without the arguments that most tests have no use for.
 #[async_trait]
 pub trait Shorthand: Engine {
-    async fn appended(&self, append: Append) -> Result<Appended, EngineError> {
-        Ok(self.append(append, AppendOptions::default()).await?.appended)
-    }
-
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
-        self.append(append, AppendOptions { keys: Some(keys), ..AppendOptions::default() }).await
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Appended, EngineError> {
+        self.append(Append { keys: Some(keys), ..append }).await
     }
 
     async fn leased(&self, demand: Demand) -> Result<Vec<Leased>, EngineError> {
@@ -244,16 +237,16 @@ impl<B: Engine + ?Sized> Rig<B> {
         let taken = complement(&target.filtered, messages.len());
         let accepted = Vec::from_iter((!taken.is_empty()).then(|| (target.queue.clone(), taken)));
         let matches = Matches { filtered: FilteredQueues::new(vec![target.queue]), accepted };
-        self.broker.append(append, AppendOptions { matches, ..AppendOptions::default() }).await.unwrap().appended.message_ids
+        self.broker.append(Append { matches, ..append }).await.unwrap().message_ids
     }
 
     /// Appends with the route as it is now; `filtered` are the targets that leave something out.
     pub async fn append(&self, messages: Vec<EncodedMessage>, filtered: Vec<Target>) -> Result<Appended, EngineError> {
-        self.broker.appended(self.routed(messages, filtered).await?).await
+        self.broker.append(self.routed(messages, filtered).await?).await
     }
 
     /// Appends messages with duplicate detection. Each is its text and the number of its key.
-    pub async fn publish_once(&self, messages: &[(&str, Option<u64>)], window_ms: u64, limit: u64) -> Deduplicated {
+    pub async fn publish_once(&self, messages: &[(&str, Option<u64>)], window_ms: u64, limit: u64) -> Appended {
         let encoded = messages.iter().map(|(text, _)| EncodedMessage::encode(text.as_bytes(), [], "")).collect();
         let keys = Keys { hashes: messages.iter().map(|(_, key)| key.map(key_hash)).collect(), window_ms, limit };
         self.broker.append_once(self.routed(encoded, Vec::new()).await.unwrap(), keys).await.unwrap()
@@ -268,7 +261,7 @@ impl<B: Engine + ?Sized> Rig<B> {
             known.unwrap_or(Target { queue, filtered: Vec::new() })
         });
         let targets = targets.collect();
-        Ok(Append { topic: self.topic.clone(), messages, targets, route_version: route.version })
+        Ok(Append::new(self.topic.clone(), messages, targets, route.version))
     }
 
     pub fn session(&self, queue: &QueueRef) -> Arc<Session> {

@@ -58,13 +58,12 @@ use self::{
     timer::Timer,
 };
 use super::{
-    AckOrder, Append, AppendOptions, Attached, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand,
-    Engine, EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek, PeekRequest,
-    Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
+    AckOrder, Append, Appended, Attached, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Engine,
+    EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek, PeekRequest, Peeked,
+    QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
     common::outages::{Knowledge, Outages},
     engine::{
         controls::{Controls, DuplicateFilter},
-        deduplication::Deduplicated,
         room::{DEAD_LETTER_BYTES, Fetched, Room},
     },
     queue::{
@@ -321,9 +320,8 @@ impl Engine for Embedded {
         Ok(names.filter(|name| *name != after).take(limit).cloned().collect())
     }
 
-    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        let AppendOptions { keys, matches, may_use_reserve: _, reservation: _ } = options;
-        self.shared.append(append, matches, keys).await
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
+        self.shared.append(append).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

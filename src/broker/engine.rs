@@ -31,12 +31,11 @@ use tokio_util::sync::CancellationToken;
 use self::{
     capabilities::{Capabilities, Guarantee},
     cutoff::Cutoff,
-    deduplication::Deduplicated,
     error::EngineError,
     holders::Holders,
     inspection::{Listing, Metric, Peek, PeekRequest, QueueStats, ScheduleStats},
     leasing::{DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
-    publishing::{Append, AppendOptions, Route},
+    publishing::{Append, Appended, Route},
     records::{Change, Event, Kind, QueueRef, Record, TopicRef},
     redis_extras::RedisExtras,
     room::{Fetched, Room},
@@ -120,7 +119,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     }
 
     /// Stores messages durably, all or none, and makes them available to the targets.
-    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError>;
+    async fn append(&self, append: Append) -> Result<Appended, EngineError>;
 
     /// No stored message of the topic has a later publish time. This is ahead of the clock if that was set back.
     async fn last_published_ms(&self, _topic: &TopicRef) -> Result<u64, EngineError> {

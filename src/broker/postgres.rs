@@ -47,18 +47,17 @@ use self::{
     catalog::record_counts::RecordCounts,
     database::{Database, Purpose, closed, url::Url},
     delivery::{reader, statistics},
-    node::{Node, Publish, clock::Clock, notifications::Subject},
+    node::{Node, clock::Clock, notifications::Subject},
     publishing::append,
     queue::calls::{Call, Message, Reply, Settlement},
 };
 use super::{
-    AckOrder, Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
+    AckOrder, Append, Appended, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
     EngineError, Event, Expect, Filter, Guarantee, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
     PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
     common::outages::Outages,
     engine::{
-        deduplication::Deduplicated,
         outbox::Outbox,
         room::{Fetched, Room},
     },
@@ -258,13 +257,12 @@ impl Engine for Postgres {
         catalog::hold_route(&self.node, topic, released).await
     }
 
-    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        let AppendOptions { keys, matches, may_use_reserve, reservation } = options;
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         let note = |error: &EngineError| self.node.usage.note_failed_publish(error);
-        if !may_use_reserve {
+        if !append.may_use_reserve {
             self.node.usage.check_limit().inspect_err(note)?;
         }
-        append::submit(&self.node, Publish { append, keys, matches }, reservation).await.inspect_err(note)
+        append::submit(&self.node, append).await.inspect_err(note)
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

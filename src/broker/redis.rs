@@ -51,12 +51,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::{address::Address, connection::Shards, node::Node};
 use super::{
-    AckOrder, Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
+    AckOrder, Append, Appended, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
     EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek, PeekRequest,
     QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
     common::{durability::Probed, outages::Outages},
     engine::{
-        deduplication::Deduplicated,
         redis_extras::RedisExtras,
         room::{Fetched, Room},
         streams::{Direction, NativeStream},
@@ -219,8 +218,8 @@ impl Engine for Redis {
         self.node.catalog.hold_route(topic, released).await
     }
 
-    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        self.node.publishing.append(append, options).await
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
+        self.node.publishing.append(append).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

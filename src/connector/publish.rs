@@ -34,7 +34,7 @@ use super::{
     transforms::Transforms,
 };
 use crate::{
-    broker::{Append, AppendOptions, Engine, EngineError, QueueRef},
+    broker::{Append, Engine, EngineError, QueueRef},
     budget::Reservation,
     model::{EncodedMessage, SubscriptionName, labels::INCOMPLETE_LABEL, meter::add},
 };
@@ -221,19 +221,21 @@ impl Publisher {
             })?;
             let observation = Observation::new(&route, unique, &selected, recipients);
             let (targets, matches) = route::targets(&route, selected, messages.len(), recipients);
-            let append =
-                Append { topic: topic.reference.clone(), messages: messages.to_vec(), targets, route_version: route.version };
-            let options = AppendOptions {
+            let append = Append {
+                topic: topic.reference.clone(),
+                messages: messages.to_vec(),
+                targets,
+                route_version: route.version,
                 keys: unique.keys.clone(),
                 matches,
                 may_use_reserve: request.may_use_reserve,
                 reservation: request.reservation.cloned(),
             };
-            let stored = self.broker.append(append, options).await;
+            let stored = self.broker.append(append).await;
             match stored {
                 Ok(stored) => {
                     observation.record(&self.observer, topic, &stored);
-                    return Ok(Some(unique.all_ids(stored.appended.message_ids)));
+                    return Ok(Some(unique.all_ids(stored.message_ids)));
                 }
                 Err(EngineError::Stale) => {
                     // The first time is the normal way to learn of a change.

@@ -23,7 +23,6 @@ use super::{
 use crate::{
     broker::{
         Append, Change, Effect, Engine, Expect, Kind, QueueConfig, Target, TopicConfig,
-        conformance::Shorthand,
         embedded::{Clock, Embedded},
     },
     model::{EncodedMessage, Subscription, SubscriptionName, Topic, TopicName},
@@ -154,7 +153,7 @@ impl Rig {
     pub async fn publish_to(&self, topic: &str, messages: Vec<EncodedMessage>) {
         let topic = self.connector.resources.topic(&TopicName::new("p1", topic).unwrap()).await.unwrap().reference.clone();
         let route_version = self.broker.route(&topic).await.unwrap().version;
-        self.broker.appended(Append { topic, messages, targets: Vec::<Target>::new(), route_version }).await.unwrap();
+        self.broker.append(Append::new(topic, messages, Vec::<Target>::new(), route_version)).await.unwrap();
     }
 
     pub fn pass(&self, time: Duration) {

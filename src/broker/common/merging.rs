@@ -2,11 +2,7 @@
 
 use std::collections::HashSet;
 
-use crate::broker::{Append, engine::deduplication::Keys};
-
-/// A publish that waits for a batch on Redis, with its keys if the topic detects duplicates. The rest of its
-/// `AppendOptions` does not reach the write.
-pub type Publish = (Append, Option<Keys>);
+use crate::broker::Append;
 
 /// What the publishes of a batch have in common.
 struct Settings {
@@ -32,7 +28,8 @@ impl Merger {
     }
 
     /// Adds a publish. Returns whether it fits, has the same settings as the earlier ones, and shares no key with them.
-    pub fn accepts(&mut self, append: &Append, keys: Option<&Keys>) -> bool {
+    pub fn accepts(&mut self, append: &Append) -> bool {
+        let keys = append.keys.as_ref();
         let bytes: usize = append.messages.iter().map(|message| message.wire().len()).sum();
         let fits = append.messages.len() <= self.messages_left && bytes <= self.bytes_left;
         self.messages_left = self.messages_left.saturating_sub(append.messages.len());

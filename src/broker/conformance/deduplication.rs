@@ -3,9 +3,9 @@
 use super::{Rig, Rigs};
 use crate::{
     broker::{
-        Append, Effect, EngineError, Expect, Kind, QueueRef, SeekTarget, Target, TopicConfig, TopicRef,
+        Append, Appended, Effect, EngineError, Expect, Kind, QueueRef, SeekTarget, Target, TopicConfig, TopicRef,
         conformance::{Shorthand, change, key_hash, text},
-        engine::deduplication::{Deduplicated, Keys},
+        engine::deduplication::Keys,
     },
     model::EncodedMessage,
 };
@@ -35,7 +35,7 @@ pub(crate) use tests;
 const WINDOW_MS: u64 = 600_000;
 const LIMIT: u64 = 1_000_000;
 
-async fn once(rig: &Rig, messages: &[(&str, Option<u64>)]) -> Deduplicated {
+async fn once(rig: &Rig, messages: &[(&str, Option<u64>)]) -> Appended {
     rig.publish_once(messages, WINDOW_MS, LIMIT).await
 }
 
@@ -77,10 +77,10 @@ pub async fn a_duplicate_gets_the_first_id_and_is_not_stored(rigs: Rigs) {
     let first = once(&rig, &[("a", Some(1)), ("plain", None), ("b", Some(2))]).await;
     assert_eq!((&first.duplicates[..], first.forgotten), (&[][..], 0));
     let mixed = once(&rig, &[("b again", Some(2)), ("c", Some(3)), ("a again", Some(1)), ("plain", None), ("d", Some(4))]).await;
-    let (one, two) = (&first.appended.message_ids, &mixed.appended.message_ids);
+    let (one, two) = (&first.message_ids, &mixed.message_ids);
     assert_eq!((&mixed.duplicates[..], two[0], two[2]), (&[0, 2][..], one[2], one[0]));
     let all = once(&rig, &[("d again", Some(4)), ("c again", Some(3))]).await;
-    assert_eq!((all.duplicates, all.appended.message_ids), (vec![0, 1], vec![two[4], two[1]]));
+    assert_eq!((all.duplicates, all.message_ids), (vec![0, 1], vec![two[4], two[1]]));
     let expected = [("a", one[0]), ("plain", one[1]), ("b", one[2]), ("c", two[1]), ("plain", two[3]), ("d", two[4])];
     for queue in &queues {
         assert_eq!(rig.broker.stats(queue).await.unwrap().undelivered_messages, 6);
@@ -107,15 +107,15 @@ pub async fn a_key_outlives_its_acknowledged_or_purged_message(rigs: Rigs) {
 pub async fn a_key_expires_a_window_after_its_first_copy(rigs: Rigs) {
     let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
-    let first = once(&rig, &[("first", Some(1))]).await.appended.message_ids;
+    let first = once(&rig, &[("first", Some(1))]).await.message_ids;
     rig.pass(WINDOW_MS - 1);
-    assert_eq!(once(&rig, &[("duplicate", Some(1))]).await.appended.message_ids, first);
+    assert_eq!(once(&rig, &[("duplicate", Some(1))]).await.message_ids, first);
     rig.pass(2);
     let second = once(&rig, &[("second", Some(1))]).await;
     assert_eq!((&second.duplicates[..], second.forgotten), (&[][..], 0));
-    assert_ne!(second.appended.message_ids, first);
+    assert_ne!(second.message_ids, first);
     rig.pass(WINDOW_MS - 1);
-    assert_eq!(once(&rig, &[("duplicate", Some(1))]).await.appended.message_ids, second.appended.message_ids);
+    assert_eq!(once(&rig, &[("duplicate", Some(1))]).await.message_ids, second.message_ids);
     assert_eq!(drain_texts(&rig, &queue).await, ["first", "second"]);
 }
 
@@ -142,7 +142,7 @@ pub async fn keys_that_differ_in_one_bit_are_different(rigs: Rigs) {
     let first = append(similar.clone()).await;
     assert_eq!(first.duplicates, [0; 0]);
     let again = append(similar).await;
-    assert_eq!((again.duplicates.len(), again.appended.message_ids), (130, first.appended.message_ids));
+    assert_eq!((again.duplicates.len(), again.message_ids), (130, first.message_ids));
     assert_eq!(drain(&rig, &queue).await.len(), 131);
 }
 
@@ -172,11 +172,11 @@ pub async fn ordering_keys_stay_with_the_messages_that_remain(rigs: Rigs) {
 
 pub async fn a_message_that_no_subscription_takes_still_records_its_key(rigs: Rigs) {
     let mut rig = rigs.start().await;
-    let unrouted = once(&rig, &[("unrouted", Some(1))]).await.appended.message_ids[0];
+    let unrouted = once(&rig, &[("unrouted", Some(1))]).await.message_ids[0];
     let queue = rig.queue(1, |_| {}).await;
     let append = request(&rig, &["filtered"], vec![Target { queue: queue.clone(), filtered: vec![0] }]).await;
-    let filtered = rig.broker.append_once(append, keys(&[2])).await.unwrap().appended.message_ids[0];
-    assert_eq!(once(&rig, &numbered([1, 2])).await.appended.message_ids, [unrouted, filtered]);
+    let filtered = rig.broker.append_once(append, keys(&[2])).await.unwrap().message_ids[0];
+    assert_eq!(once(&rig, &numbered([1, 2])).await.message_ids, [unrouted, filtered]);
     assert_eq!(drain(&rig, &queue).await, []);
 }
 
@@ -231,7 +231,7 @@ pub async fn concurrent_appends_store_each_key_once(rigs: Rigs) {
     let stored = drain(&rig, &queue).await;
     assert_eq!((stored.len(), results.iter().map(|result| 6 - result.duplicates.len()).sum()), (20, 20));
     for (request, result) in (0..).zip(results) {
-        for (key, id) in numbers(request).zip(result.appended.message_ids) {
+        for (key, id) in numbers(request).zip(result.message_ids) {
             assert!(stored.contains(&(key.to_string(), id)), "key {key} got the ID {id}: {stored:?}");
         }
     }
@@ -259,6 +259,6 @@ pub async fn the_largest_requests_are_checked_in_full(rigs: Rigs) {
     let first = once(&rig, &numbered(0..1000)).await;
     let second = once(&rig, &numbered(500..1500)).await;
     assert_eq!(second.duplicates, (0..500).collect::<Vec<_>>());
-    assert_eq!(second.appended.message_ids[..500], first.appended.message_ids[500..]);
+    assert_eq!(second.message_ids[..500], first.message_ids[500..]);
     assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 1500);
 }

@@ -178,13 +178,13 @@ impl<B: Engine> Ledger<B> {
         };
         loop {
             let Ok(route) = broker.route(&self.topic).await else { return };
-            let append = Append {
-                topic: self.topic.clone(),
-                messages: messages.iter().map(encode).collect(),
-                targets: vec![Target { queue: self.queue.clone(), filtered: filtered.clone() }],
-                route_version: route.version,
-            };
-            match broker.appended(append).await {
+            let append = Append::new(
+                self.topic.clone(),
+                messages.iter().map(encode).collect(),
+                vec![Target { queue: self.queue.clone(), filtered: filtered.clone() }],
+                route.version,
+            );
+            match broker.append(append).await {
                 Ok(_) => {
                     let mut book = self.book.lock();
                     for (text, _) in &messages {

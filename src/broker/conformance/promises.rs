@@ -1107,13 +1107,8 @@ pub async fn a_stale_route_is_refused_and_a_closed_queue_is_gone(rigs: Rigs) {
     let mut rig = rigs.start().await;
     let version = rig.broker.route(&rig.topic).await.unwrap().version;
     let queue = rig.queue(1, |_| {}).await;
-    let append = Append {
-        topic: rig.topic.clone(),
-        messages: vec![EncodedMessage::encode(b"x", [], "")],
-        targets: Vec::new(),
-        route_version: version,
-    };
-    assert_eq!(rig.broker.appended(append).await, Err(EngineError::Stale));
+    let append = Append::new(rig.topic.clone(), vec![EncodedMessage::encode(b"x", [], "")], Vec::new(), version);
+    assert_eq!(rig.broker.append(append).await, Err(EngineError::Stale));
     let record = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap();
     let close = change(Kind::Subscription, "s1", Expect::Version(record.version), false, Effect::CloseQueue(queue.clone()));
     rig.change(close).await.unwrap();
@@ -1158,11 +1153,11 @@ pub async fn an_update_of_the_topic_makes_its_route_stale(rigs: Rigs) {
     let rig = rigs.start().await;
     let route_version = rig.broker.route(&rig.topic).await.unwrap().version;
     let messages = vec![EncodedMessage::encode(b"x", [], "")];
-    let append = Append { topic: rig.topic.clone(), messages, targets: Vec::new(), route_version };
+    let append = Append::new(rig.topic.clone(), messages, Vec::new(), route_version);
 
     rig.retain_by_topic(600_000).await;
 
-    assert_eq!(rig.broker.appended(append).await, Err(EngineError::Stale));
+    assert_eq!(rig.broker.append(append).await, Err(EngineError::Stale));
 }
 
 pub async fn attached_queues_are_listed_a_page_at_a_time(rigs: Rigs) {

@@ -7,7 +7,7 @@ use rand::prelude::*;
 use super::{Rig, key_hash, text};
 use crate::{
     broker::{
-        AppendOptions, Engine, QueueRef,
+        Append, Engine, QueueRef,
         common::matches::{FilteredQueues, Matches},
         engine::deduplication::Keys,
     },
@@ -81,7 +81,7 @@ impl Tenants {
 
         let hashes = numbers.map(|number| Some(key_hash(number))).collect();
         let keys = (form == Form::Retried).then_some(Keys { hashes, window_ms: 60_000, limit: 10_000 });
-        rig.broker.append(append, AppendOptions { keys, matches, ..AppendOptions::default() }).await.unwrap();
+        rig.broker.append(Append { keys, matches, ..append }).await.unwrap();
         texts
     }
 

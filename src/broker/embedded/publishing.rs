@@ -14,7 +14,7 @@ use crate::{
     broker::{
         Append, Appended, EngineError,
         common::matches::{FEW_FILTERED_QUEUES, Matches, complement},
-        engine::deduplication::{Deduplicated, Keys},
+        engine::deduplication::Keys,
     },
     model::{EncodedMessage, Seal},
 };
@@ -38,12 +38,7 @@ enum Placed {
 }
 
 impl Shared {
-    pub(super) async fn append(
-        &self,
-        mut append: Append,
-        matches: Matches,
-        once: Option<Keys>,
-    ) -> Result<Deduplicated, EngineError> {
+    pub(super) async fn append(&self, mut append: Append) -> Result<Appended, EngineError> {
         self.open()?;
         let count = append.messages.len() as u64;
         let first_id = self.next_message_id.fetch_add(count, Ordering::Relaxed);
@@ -54,6 +49,7 @@ impl Shared {
             keys.clear();
         }
 
+        let matches = std::mem::take(&mut append.matches);
         let mut filtered = Vec::new();
         let recipients = (matches.filtered_queues().len() > FEW_FILTERED_QUEUES).then(|| recipients(&append, &matches));
         if recipients.is_none() {
@@ -76,7 +72,7 @@ impl Shared {
         let until = tokio::time::Instant::now() + BEHIND_PATIENCE;
         let (position, duplicates, forgotten) = loop {
             let bodies = bodies(&append.messages, &seals_now);
-            match self.place(append.route_version, &mut op, publish_time_ms, &bodies, once.as_ref()) {
+            match self.place(append.route_version, &mut op, publish_time_ms, &bodies, append.keys.as_ref()) {
                 Ok(Placed::At { position, duplicates, forgotten }) => break (position, duplicates, forgotten),
                 Ok(Placed::Before(time_ms)) => {
                     publish_time_ms = time_ms;
@@ -95,7 +91,7 @@ impl Shared {
         let mut message_ids: Vec<u64> = (first_id..first_id + count).collect();
         duplicates.iter().for_each(|(at, id)| message_ids[*at as usize] = *id);
         let duplicates = duplicates.into_iter().map(|(at, _)| at).collect();
-        Ok(Deduplicated { appended: Appended { message_ids, publish_time_ms }, duplicates, forgotten })
+        Ok(Appended { message_ids, publish_time_ms, duplicates, forgotten })
     }
 
     /// Appends messages, which say that they were published at `publish_time_ms`, and hands them to the topic's queues. `once`

@@ -11,10 +11,7 @@ use std::{
 use async_trait::async_trait;
 use tokio::sync::broadcast;
 
-use super::{
-    deduplication::Deduplicated,
-    room::{Fetched, Room},
-};
+use super::room::{Fetched, Room};
 use crate::broker::*;
 
 pub(crate) struct Counting {
@@ -71,8 +68,8 @@ impl Engine for Counting {
         self.inner.route(topic).await
     }
 
-    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        self.inner.append(append, options).await
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
+        self.inner.append(append).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

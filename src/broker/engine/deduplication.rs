@@ -1,7 +1,7 @@
 //! Duplicate detection at publish. The connector chooses each message's key. An engine looks the keys up and records them in
 //! the same atomic step that stores the messages.
 
-use crate::broker::{Append, Appended, Target};
+use crate::broker::{Append, Target};
 
 /// The keys of the messages of one [`Append`].
 #[derive(Debug, Clone)]
@@ -12,23 +12,6 @@ pub struct Keys {
     pub window_ms: u64,
     /// A topic with more unexpired keys than this forgets its oldest.
     pub limit: u64,
-}
-
-/// The result of an append with [`Keys`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Deduplicated {
-    /// Has an ID for every message. That of a duplicate is the first copy's.
-    pub appended: Appended,
-    /// Ascending indexes of the messages that were not stored.
-    pub duplicates: Vec<u32>,
-    /// How many unexpired keys this append has pushed past the limit.
-    pub forgotten: u64,
-}
-
-impl From<Appended> for Deduplicated {
-    fn from(appended: Appended) -> Self {
-        Self { appended, duplicates: Vec::new(), forgotten: 0 }
-    }
 }
 
 /// The items that are not at some ascending indexes.
@@ -50,6 +33,10 @@ impl Append {
             messages: without(&self.messages, indexes),
             targets: self.targets.iter().map(target).collect(),
             route_version: self.route_version,
+            keys: self.keys.as_ref().map(|keys| Keys { hashes: without(&keys.hashes, indexes), ..*keys }),
+            matches: self.matches.without(indexes),
+            may_use_reserve: self.may_use_reserve,
+            reservation: self.reservation.clone(),
         }
     }
 }

@@ -4,9 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
-use super::deduplication::{Deduplicated, Keys};
 use crate::{
-    broker::{Append, EngineError, common::matches::Matches},
+    broker::{Append, Appended, EngineError},
     model::EncodedMessage,
 };
 
@@ -35,15 +34,11 @@ pub struct OutboxRow {
 }
 
 /// The result of validating some rows of one topic.
-#[derive(Debug, Clone)]
 pub struct Transfer {
     /// Each row, with the reason if it was rejected.
     pub rows: Vec<(RowKey, Option<String>)>,
     /// The messages to publish, if any remain.
     pub append: Option<Append>,
-    /// Their keys, if the topic detects duplicates.
-    pub keys: Option<Keys>,
-    pub matches: Matches,
 }
 
 #[async_trait]
@@ -58,5 +53,5 @@ pub trait Outbox: Send + Sync {
     ///
     /// # Errors
     /// [`EngineError::Conflict`] if another node has removed or is removing any of the rows, and the errors of an append.
-    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError>;
+    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Appended>, EngineError>;
 }

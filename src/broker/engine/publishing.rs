@@ -12,7 +12,7 @@ use crate::{broker::common::matches::Matches, budget::Reservation, model::Encode
 pub(crate) const MAX_ROUTE_HOLD: Duration = Duration::from_secs(1);
 
 /// Messages for one topic and the queues that take them.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Append {
     pub topic: TopicRef,
     pub messages: Vec<EncodedMessage>,
@@ -20,12 +20,6 @@ pub struct Append {
     pub targets: Vec<Target>,
     /// Version of the [`Route`] the caller used; the engine answers [`Stale`](super::EngineError::Stale) when it is out of date.
     pub route_version: u64,
-}
-
-/// The private part of a publish. Unlike [`Append`], it can gain fields. Each engine's `append` names every field, so the
-/// compiler reports a new one there.
-#[derive(Default)]
-pub(crate) struct AppendOptions {
     /// With keys, a message whose key the topic already has is not stored. A duplicate is confirmed only once its first copy is
     /// durable for all targets, and an append that is rejected records no key.
     pub keys: Option<Keys>,
@@ -35,6 +29,14 @@ pub(crate) struct AppendOptions {
     pub may_use_reserve: bool,
     /// The memory of the client's request. An engine that keeps the messages after its caller has left must keep this too.
     pub reservation: Option<Arc<Reservation>>,
+}
+
+impl Append {
+    /// An append without duplicate detection, filtered queues or reserved memory.
+    pub(crate) fn new(topic: TopicRef, messages: Vec<EncodedMessage>, targets: Vec<Target>, route_version: u64) -> Self {
+        let matches = Matches::default();
+        Self { topic, messages, targets, route_version, keys: None, matches, may_use_reserve: false, reservation: None }
+    }
 }
 
 /// One queue of an append.
@@ -67,8 +69,19 @@ pub struct Attached {
 /// What an append assigned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Appended {
-    /// One id a message, in order; the wire form is the decimal number.
+    /// One id a message, in order; the wire form is the decimal number. That of a duplicate is the first copy's.
     pub message_ids: Vec<u64>,
     /// The publish time all of them share.
     pub publish_time_ms: u64,
+    /// Ascending indexes of the messages that were not stored, because they are duplicates.
+    pub duplicates: Vec<u32>,
+    /// How many unexpired keys this append has pushed past the limit.
+    pub forgotten: u64,
+}
+
+impl Appended {
+    /// The result for messages that were all stored.
+    pub(crate) fn new(message_ids: Vec<u64>, publish_time_ms: u64) -> Self {
+        Self { message_ids, publish_time_ms, duplicates: Vec::new(), forgotten: 0 }
+    }
 }

@@ -31,9 +31,8 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, EngineError, Event, Guarantee, Kind, Metric, MetricValue,
-        common::{batcher::Batcher, matches::Matches, outages::Outages},
-        engine::deduplication::{Deduplicated, Keys},
+        Append, Appended, EngineError, Event, Guarantee, Kind, Metric, MetricValue,
+        common::{batcher::Batcher, outages::Outages},
     },
     model::meter::{Histogram, add},
 };
@@ -45,15 +44,6 @@ const WITH_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(250), 100);
 const WITHOUT_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(150), 1000);
 /// This many polls cover all queues, however many there are. It bounds the delay after a lost notification.
 const MAX_POLLS_PER_ROUND: usize = 32;
-
-/// A publish that waits for a batch.
-pub struct Publish {
-    pub append: Append,
-    /// Present if the topic detects duplicates.
-    pub keys: Option<Keys>,
-    /// What the filtered queues take of it.
-    pub matches: Matches,
-}
 
 #[derive(Default)]
 pub struct Counters {
@@ -84,7 +74,7 @@ pub struct Node {
     pub takeover_ms: AtomicU64,
     pub events: broadcast::Sender<Event>,
     /// Waiting publishes by topic. A topic never has two batchers, because the writer takes one chunk per topic at a time.
-    pub publishes: Mutex<HashMap<u64, Arc<Batcher<Publish, Deduplicated>>>>,
+    pub publishes: Mutex<HashMap<u64, Arc<Batcher<Append, Appended>>>>,
     pub writes: WriteQueue,
     pub cache: Cache,
     pub workers: Registry,

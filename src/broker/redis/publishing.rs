@@ -15,10 +15,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use self::{
-    full::Fullness,
-    merged::{MergedPublish, QueuedPublish},
-};
+use self::{full::Fullness, merged::MergedPublish};
 use super::{
     calls::{DeduplicationKeys, Duplicates, LeftOut, PublishOutcome, Receipt},
     codec::{Part, encode_chunk},
@@ -28,9 +25,8 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, AppendOptions, Appended, EngineError, Target,
+        Append, Appended, EngineError, Target,
         common::batcher::{Batcher, Turn},
-        engine::deduplication::Deduplicated,
     },
     model::EncodedMessage,
 };
@@ -45,7 +41,7 @@ pub struct Publishing {
     interrupted: Mutex<HashSet<String>>,
 }
 
-type TopicBatcher = Batcher<QueuedPublish, Deduplicated>;
+type TopicBatcher = Batcher<Append, Appended>;
 
 /// One attempt to store messages.
 pub struct Attempt<'a> {
@@ -72,13 +68,12 @@ impl Publishing {
         })
     }
 
-    pub async fn append(self: &Arc<Self>, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        let AppendOptions { keys, matches, reservation, may_use_reserve: _ } = options;
+    pub async fn append(self: &Arc<Self>, mut append: Append) -> Result<Appended, EngineError> {
+        let reservation = append.reservation.take();
         let topic: Arc<str> = topic_key(&append.topic).into();
         let batcher = self.batchers.lock().entry(topic.clone()).or_default().clone();
 
-        let (ticket, turn) =
-            batcher.push_reserved(QueuedPublish { publish: (append, keys), accepted: matches.accepted }, reservation);
+        let (ticket, turn) = batcher.push_reserved(append, reservation);
         if let Some(turn) = turn {
             crate::util::task::spawn(self.clone().run_batches(topic, turn));
         }
@@ -89,9 +84,9 @@ impl Publishing {
         }
     }
 
-    async fn run_batches(self: Arc<Self>, topic: Arc<str>, mut turn: Turn<QueuedPublish, Deduplicated>) {
+    async fn run_batches(self: Arc<Self>, topic: Arc<str>, mut turn: Turn<Append, Appended>) {
         while let Some(batch) = MergedPublish::next(&mut turn) {
-            let result = match &batch.keys {
+            let result = match &batch.append.keys {
                 Some(keys) => Box::pin(self.store_without_duplicates(&topic, &batch, keys)).await,
                 None => {
                     let stored = self.store(&topic, &batch.append, batch.unfiltered_targets, None).await;
@@ -179,8 +174,8 @@ impl Publishing {
 }
 
 /// The result of a publish without duplicate detection.
-fn all_ids(append: &Append, stored: Result<Receipt, Duplicates>) -> Result<Deduplicated, EngineError> {
+fn all_ids(append: &Append, stored: Result<Receipt, Duplicates>) -> Result<Appended, EngineError> {
     let receipt = stored.map_err(|_| EngineError::Corrupt("unexpected response to a publish".into()))?;
     let message_ids = (receipt.first_id..).take(append.messages.len()).collect();
-    Ok(Appended { message_ids, publish_time_ms: receipt.publish_ms }.into())
+    Ok(Appended::new(message_ids, receipt.publish_ms))
 }

@@ -6,10 +6,7 @@ use bytes::Bytes;
 
 use super::{Destination, Publisher, deduplication::UniqueMessages, recipients::RecipientQueues};
 use crate::{
-    broker::{
-        Appended,
-        engine::deduplication::{Deduplicated, without},
-    },
+    broker::{Appended, engine::deduplication::without},
     connector::{
         ConnectorError, TopicEntry,
         observer::{Observer, traces::kind, traffic::Flow},
@@ -49,9 +46,9 @@ impl<'a> Observation<'a> {
         Self { route, unique, recipients, matched: matched.collect() }
     }
 
-    pub fn record(mut self, observer: &Observer, topic: &TopicEntry, result: &Deduplicated) {
+    pub fn record(mut self, observer: &Observer, topic: &TopicEntry, appended: &Appended) {
         let unique = self.unique;
-        let Deduplicated { appended, duplicates, forgotten } = result;
+        let Appended { duplicates, forgotten, .. } = appended;
         if let Some(settings) = &topic.deduplication {
             let meter = settings.meter(observer, &topic.reference.channel);
             add(&meter.duplicates, (unique.repeats() + duplicates.len()) as u64);
@@ -72,7 +69,7 @@ impl<'a> Observation<'a> {
                 *count -= indexes.iter().filter(|index| duplicates.binary_search(index).is_ok()).count();
             }
             self.matched.retain(|matched| matched.count > 0);
-            let stored = Appended { message_ids: without(&appended.message_ids, duplicates), ..*appended };
+            let stored = Appended::new(without(&appended.message_ids, duplicates), appended.publish_time_ms);
             self.record_stored(observer, topic, &without(&unique.messages, duplicates), &stored);
         }
     }
@@ -110,7 +107,7 @@ fn record_addressed(
         let (own, message_ids): (Vec<_>, _) = indexes.map(|index| (messages[index].clone(), appended.message_ids[index])).unzip();
 
         observer.traffic.add(queue.incarnation, Flow::Published, own.len());
-        observer.taps.offer(&topic.reference, Some(queue), &own, &Appended { message_ids, ..*appended });
+        observer.taps.offer(&topic.reference, Some(queue), &own, &Appended::new(message_ids, appended.publish_time_ms));
     }
 }
 

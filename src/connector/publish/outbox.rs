@@ -17,7 +17,6 @@ use super::{
 use crate::{
     broker::{
         Append, EngineError,
-        common::matches::Matches,
         engine::outbox::{Outbox, OutboxRow, Transfer},
     },
     connector::{ConnectorError, resources::resolved::ResolvedTopic},
@@ -50,12 +49,7 @@ struct Validated {
 impl Publisher {
     /// Publishes or rejects the first of a topic's rows, and as many more as fit one turn.
     async fn relay(&self, outbox: Arc<dyn Outbox>, name: &str, rows: &[OutboxRow]) -> Result<(), ConnectorError> {
-        let transfer = |reasons: Vec<_>, append| Transfer {
-            rows: rows.iter().map(|row| row.key).zip(reasons).collect(),
-            append,
-            keys: None,
-            matches: Matches::default(),
-        };
+        let transfer = |reasons: Vec<_>, append| Transfer { rows: rows.iter().map(|row| row.key).zip(reasons).collect(), append };
         let resolved = match self.resolve_name(name).await {
             Ok(found) => found,
             Err(error) => {
@@ -79,9 +73,8 @@ impl Publisher {
         let selected = route.filters.select(&unique.messages);
         let observation = Observation::new(&route, &unique, &selected, None);
         let (targets, matches) = targets(&route, selected, unique.messages.len(), None);
-        let append =
-            Append { topic: topic.reference.clone(), targets, messages: unique.messages.to_vec(), route_version: route.version };
-        let result = outbox.transfer(Transfer { keys: unique.keys.clone(), matches, ..transfer(reasons, Some(append)) }).await;
+        let append = Append::new(topic.reference.clone(), unique.messages.to_vec(), targets, route.version);
+        let result = outbox.transfer(transfer(reasons, Some(Append { keys: unique.keys.clone(), matches, ..append }))).await;
         if let Err(EngineError::Stale | EngineError::Gone) = result {
             // A turn makes only one attempt.
             topic.route.request_hold();

@@ -14,7 +14,7 @@ async fn publish(rig: &Rig, keys: Range<u64>) -> (Vec<u64>, usize) {
     let (mut ids, mut duplicates, payload) = (Vec::new(), 0, "x".repeat(100));
     for batch in keys.map(|key| (payload.as_str(), Some(key))).collect::<Vec<_>>().chunks(500) {
         let result = rig.publish_once(batch, WINDOW_MS, u64::MAX).await;
-        ids.extend(result.appended.message_ids);
+        ids.extend(result.message_ids);
         duplicates += result.duplicates.len();
     }
     (ids, duplicates)

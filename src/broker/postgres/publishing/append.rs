@@ -13,33 +13,28 @@ use self::draft::{Draft, drafts};
 pub use self::{import::Importer, once::write};
 use crate::{
     broker::{
-        Appended, EngineError,
+        Append, Appended, EngineError,
         common::{batcher::Turn, merging::Merger},
-        engine::deduplication::Deduplicated,
         postgres::{
             database::{Purpose, connection::Connection},
             encoding::encode,
             log::{cache::Chunk, hints::Hint},
             node::{
-                Node, Publish,
+                Node,
                 notifications::Subject,
                 write_queue::{MAX_ITEM_BYTES, NewChunk},
             },
             sql::{self, Placement},
         },
     },
-    budget::Reservation,
     model::meter::add,
 };
 
 const BATCH_BYTES: usize = 8 << 20;
 
-pub async fn submit(
-    node: &Arc<Node>,
-    publish: Publish,
-    reservation: Option<Arc<Reservation>>,
-) -> Result<Deduplicated, EngineError> {
-    let topic = publish.append.topic.incarnation;
+pub async fn submit(node: &Arc<Node>, mut publish: Append) -> Result<Appended, EngineError> {
+    let reservation = publish.reservation.take();
+    let topic = publish.topic.incarnation;
     let (ticket, turn) = {
         let mut topics = node.publishes.lock();
         topics.entry(topic).or_default().push_reserved(publish, reservation)
@@ -50,11 +45,11 @@ pub async fn submit(
     ticket.await
 }
 
-async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<Publish, Deduplicated>) {
+async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<Append, Appended>) {
     let mut shares = true;
     loop {
         let mut merger = Merger::new(usize::MAX, BATCH_BYTES);
-        let Some(batch) = turn.next_batch(|publish| merger.accepts(&publish.append, publish.keys.as_ref())) else { break };
+        let Some(batch) = turn.next_batch(|publish| merger.accepts(publish)) else { break };
         let (publishes, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(|entry| (entry.item, entry.reply)).unzip();
         match write_batch(&node, publishes, &mut shares).await {
             Ok(Written { results, stored }) => {
@@ -72,12 +67,12 @@ async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<Publish, Dedu
 
 pub struct Written {
     /// One for each publish.
-    pub results: Vec<Deduplicated>,
+    pub results: Vec<Appended>,
     /// `None` if all messages were duplicates.
     pub stored: Option<Stored>,
 }
 
-async fn write_batch(node: &Node, publishes: Vec<Publish>, shares: &mut bool) -> Result<Written, EngineError> {
+async fn write_batch(node: &Node, publishes: Vec<Append>, shares: &mut bool) -> Result<Written, EngineError> {
     node.usage.check_reserve()?;
     if publishes.iter().any(|publish| publish.keys.is_some()) {
         return write(node, &*node.database.get_for(Purpose::KeyedPublish).await?, &publishes).await;
@@ -85,11 +80,9 @@ async fn write_batch(node: &Node, publishes: Vec<Publish>, shares: &mut bool) ->
 
     let stored = write_shared(node, &publishes, shares).await?;
     let mut ids = stored.placement.first_id..;
-    let appended = |publish: &Publish| Appended {
-        message_ids: ids.by_ref().take(publish.append.messages.len()).collect(),
-        publish_time_ms: stored.placement.published_ms,
-    };
-    Ok(Written { results: publishes.iter().map(appended).map(Deduplicated::from).collect(), stored: Some(stored) })
+    let appended =
+        |publish: &Append| Appended::new(ids.by_ref().take(publish.messages.len()).collect(), stored.placement.published_ms);
+    Ok(Written { results: publishes.iter().map(appended).collect(), stored: Some(stored) })
 }
 
 /// A committed batch.
@@ -134,12 +127,12 @@ impl Stored {
 
 /// Appends publishes of one topic and route, in a commit with other topics if they are small. `shares` becomes false if that
 /// did not work, usually because another node publishes to the topic too.
-async fn write_shared(node: &Node, publishes: &[Publish], shares: &mut bool) -> Result<Stored, EngineError> {
-    let publish @ Publish { append: first, matches, .. } = publishes.first().ok_or(EngineError::Gone)?;
+async fn write_shared(node: &Node, publishes: &[Append], shares: &mut bool) -> Result<Stored, EngineError> {
+    let first = publishes.first().ok_or(EngineError::Gone)?;
     let drafts = drafts(publishes);
     if let [draft] = drafts.as_slice()
         && *shares
-        && matches.filtered.as_ref().is_none_or(|filtered| filtered.is_stored.load(Relaxed))
+        && first.matches.filtered.as_ref().is_none_or(|filtered| filtered.is_stored.load(Relaxed))
         && draft.body.len() <= MAX_ITEM_BYTES
     {
         let (topic, started) = (first.topic.incarnation, Instant::now());
@@ -152,7 +145,7 @@ async fn write_shared(node: &Node, publishes: &[Publish], shares: &mut bool) -> 
             directory: encode(&draft.directory)?,
             body: draft.body.clone(),
             exclusions: draft.exclusions.clone(),
-            is_sparse: matches.filtered.is_some(),
+            is_sparse: first.matches.filtered.is_some(),
             hint: if node.notifications.has_peers() { draft.hint(0) } else { None },
         };
         match node.writes.append(chunk).await? {
@@ -163,7 +156,7 @@ async fn write_shared(node: &Node, publishes: &[Publish], shares: &mut bool) -> 
         }
     }
     let (connection, started) = (node.database.get_for(Purpose::Publish).await?, Instant::now());
-    let (sql::Appended::Stored(placement), _) = call(node, &connection, publish, &drafts, Vec::new()).await? else {
+    let (sql::Appended::Stored(placement), _) = call(node, &connection, first, &drafts, Vec::new()).await? else {
         return Err(EngineError::Gone);
     };
     Ok(Stored::new(node, first.topic.incarnation, placement, drafts, started))
@@ -173,7 +166,7 @@ async fn write_shared(node: &Node, publishes: &[Publish], shares: &mut bool) -> 
 async fn call(
     node: &Node,
     connection: &Connection,
-    first: &Publish,
+    first: &Append,
     drafts: &[Draft],
     keys: Vec<sql::PublishKey>,
 ) -> Result<(sql::Appended, sql::Duplicates), EngineError> {
@@ -186,8 +179,8 @@ async fn call(
     let directories = drafts.iter().map(|draft| encode(&draft.directory)).collect::<Result<Vec<_>, _>>()?;
     let mut append = sql::Append {
         durability: connection.durability(),
-        topic: first.append.topic.incarnation,
-        route_version: first.append.route_version,
+        topic: first.topic.incarnation,
+        route_version: first.route_version,
         manual_ms: node.clock.manual_ms(),
         chunks: Vec::new(),
         exclusions: Vec::new(),

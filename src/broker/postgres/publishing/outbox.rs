@@ -7,14 +7,11 @@ use async_trait::async_trait;
 use super::append;
 use crate::{
     broker::{
-        EngineError,
-        engine::{
-            deduplication::Deduplicated,
-            outbox::{Outbox, OutboxRow, RowKey, Topics, Transfer},
-        },
+        Appended, EngineError,
+        engine::outbox::{Outbox, OutboxRow, RowKey, Topics, Transfer},
         postgres::{
             database::{Purpose, closed},
-            node::{Node, Publish},
+            node::Node,
             sql,
         },
     },
@@ -40,7 +37,7 @@ fn outbox_row(row: sql::OutboxRow) -> Option<OutboxRow> {
     Some(OutboxRow { key: RowKey { id, stamp }, topic, message: encode_message(message) })
 }
 
-async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError> {
+async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Appended>, EngineError> {
     if transfer.append.is_some() {
         node.usage.check_limit()?;
     }
@@ -51,7 +48,11 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
     let rejection =
         |(key, reason): (RowKey, Option<String>)| Some((key.id.cast_signed(), reason?.replace('\0', r"\0").into_bytes()));
     let (rejected, reasons): (Vec<_>, Vec<_>) = transfer.rows.into_iter().filter_map(rejection).unzip();
-    let purpose = if transfer.keys.is_some() { Purpose::KeyedPublish } else { Purpose::Publish };
+    let purpose = if transfer.append.as_ref().is_some_and(|append| append.keys.is_some()) {
+        Purpose::KeyedPublish
+    } else {
+        Purpose::Publish
+    };
     let connection = node.database.get_for(purpose).await?;
     connection.begin("").await?;
     let request = sql::TakeOutboxRows { durability: connection.durability(), ids, stamps, rejected, reasons };
@@ -63,8 +64,7 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
     }
     match transfer.append {
         Some(append) => {
-            let publish = Publish { append, keys: transfer.keys, matches: transfer.matches };
-            let append::Written { mut results, stored } = append::write(&node, &connection, &[publish]).await?;
+            let append::Written { mut results, stored } = append::write(&node, &connection, &[append]).await?;
             stored.into_iter().for_each(|stored| stored.announce(&node));
             Ok(results.pop())
         }
@@ -101,7 +101,7 @@ impl Outbox for Node {
         Ok(rows.into_iter().map(outbox_row).collect())
     }
 
-    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError> {
+    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Appended>, EngineError> {
         self.runtime.spawn(write(self.clone(), transfer)).await.map_err(|_| closed())?
     }
 }

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 
 use super::*;
-use crate::broker::{conformance::Shorthand, postgres::log::hints::Hint};
+use crate::broker::postgres::log::hints::Hint;
 
 /// Makes maintenance, heartbeats and polls the only other statements, and rare.
 pub(super) const NO_POLLS: &str = "poll_ms=65000";
@@ -115,7 +115,7 @@ async fn topics_share_statements_and_a_locked_one_delays_no_other() {
     let others = async {
         let publishes = free.iter().zip(routes).map(|((rig, _), route)| {
             let (messages, route_version) = (vec![EncodedMessage::encode(b"m", [], "")], route.unwrap().version);
-            rig.broker.appended(Append { topic: rig.topic.clone(), messages, targets: Vec::new(), route_version })
+            rig.broker.append(Append::new(rig.topic.clone(), messages, Vec::new(), route_version))
         });
         let ids: std::collections::BTreeSet<_> = join_all(publishes).await.into_iter().map(|a| a.unwrap().message_ids).collect();
         assert_eq!(ids.len(), free.len());

@@ -27,10 +27,10 @@ async fn a_publish_whose_caller_leaves_while_it_waits_is_not_stored() {
     let queue = rig.queue(1, |_| {}).await;
     let blocker = server.connect("landline").await;
     blocker.batch_execute("BEGIN; SELECT pg_advisory_xact_lock(landline.lock_key('topic', 1))").await.unwrap();
-    let mut first = rig.broker.appended(append_of(&rig, "first").await);
+    let mut first = rig.broker.append(append_of(&rig, "first").await);
     assert!((&mut first).now_or_never().is_none());
     eventually("the first publish waits", async || server.sql(WAITING) == "1").await;
-    assert!(rig.broker.appended(append_of(&rig, "abandoned").await).now_or_never().is_none());
+    assert!(rig.broker.append(append_of(&rig, "abandoned").await).now_or_never().is_none());
     drop(blocker);
     first.await.unwrap();
     rig.publish(&["last"]).await;

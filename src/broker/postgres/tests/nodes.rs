@@ -90,7 +90,7 @@ async fn publishes_that_wait_together_share_a_commit() {
         .map(|n| {
             let targets = vec![Target { queue: queue.clone(), filtered: vec![0; n % 2] }];
             let messages = vec![EncodedMessage::encode(format!("{n:2000}").as_bytes(), [], "")];
-            rig.broker.appended(Append { topic: rig.topic.clone(), messages, targets, route_version })
+            rig.broker.append(Append::new(rig.topic.clone(), messages, targets, route_version))
         })
         .collect();
     assert!(publishes.iter_mut().all(|publish| publish.now_or_never().is_none()));

@@ -97,8 +97,8 @@ impl Engine for Pair {
         self.nodes[0].list_attached(topic, after, limit).await
     }
 
-    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        self.next().append(append, options).await
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
+        self.next().append(append).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

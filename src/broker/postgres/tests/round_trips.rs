@@ -8,7 +8,6 @@ use super::{
     batches::{NO_POLLS, receive, stream, topics},
     *,
 };
-use crate::broker::conformance::Shorthand;
 
 /// Two nodes, of which the second has a stream that waits for messages.
 struct Nodes {
@@ -66,7 +65,7 @@ async fn the_first_message_takes_one_statement_on_each_node() {
     // Without responses, the publisher cannot begin a second round trip.
     nodes.relay.swallow_answers(true);
     let leased = tokio::select! {
-        result = publisher.broker.appended(append) => panic!("the delivery waited for the publish: {result:?}"),
+        result = publisher.broker.append(append) => panic!("the delivery waited for the publish: {result:?}"),
         leased = nodes.receive() => leased,
     };
     assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), ["m"]);
@@ -169,7 +168,7 @@ async fn every_chunk_of_a_batch_is_announced_even_if_another_is_not_written() {
                 assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), [&*rig.topic.channel]);
             }
         };
-        let publishes = join_all(appends.into_iter().map(|append| nodes.publisher.broker.appended(append)));
+        let publishes = join_all(appends.into_iter().map(|append| nodes.publisher.broker.append(append)));
         assert!(tokio::join!(publishes, deliveries).0.iter().all(Result::is_ok));
     }
     assert_eq!(nodes.reads(), reads);

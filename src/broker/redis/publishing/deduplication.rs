@@ -6,7 +6,7 @@ use std::{borrow::Cow, sync::Arc};
 use super::{Publishing, merged::MergedPublish};
 use crate::broker::{
     Appended, EngineError,
-    engine::deduplication::{Deduplicated, Keys, without},
+    engine::deduplication::{Keys, without},
     redis::{
         calls::{DeduplicationKeys, Duplicates},
         codec::foreign_data,
@@ -20,7 +20,7 @@ impl Publishing {
         topic: &Arc<str>,
         batch: &MergedPublish,
         keys: &Keys,
-    ) -> Result<Deduplicated, EngineError> {
+    ) -> Result<Appended, EngineError> {
         let append = &batch.append;
         let mut message_ids = vec![0; append.messages.len()];
         let mut duplicates = Vec::new();
@@ -28,11 +28,11 @@ impl Publishing {
 
         // The messages that are not known to be duplicates, with their keys and original indexes.
         let mut rest = Cow::Borrowed(append);
-        let mut hashes = Cow::Borrowed(&keys.hashes);
         let mut indexes: Vec<u32> = (0..append.messages.len() as u32).collect();
 
         let publish_time_ms = loop {
-            let deduplication = DeduplicationKeys { window_ms: keys.window_ms, limit: keys.limit, hashes: &hashes };
+            let hashes = &rest.keys.as_ref().unwrap_or(keys).hashes;
+            let deduplication = DeduplicationKeys { window_ms: keys.window_ms, limit: keys.limit, hashes };
             match self.store(topic, &rest, batch.unfiltered_targets, Some(deduplication)).await? {
                 Ok(receipt) => {
                     for (index, id) in indexes.iter().zip(receipt.first_id..) {
@@ -55,13 +55,12 @@ impl Publishing {
 
                     let found: Vec<u32> = found.into_iter().map(|(at, _)| at as u32).collect();
                     rest = Cow::Owned(rest.without(&found));
-                    hashes = Cow::Owned(without(&hashes, &found));
                     indexes = without(&indexes, &found);
                 }
             }
         };
 
         duplicates.sort_unstable();
-        Ok(Deduplicated { appended: Appended { message_ids, publish_time_ms }, duplicates, forgotten })
+        Ok(Appended { message_ids, publish_time_ms, duplicates, forgotten })
     }
 }

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use crate::broker::{
-    Append, Appended, EngineError, QueueRef, Target,
+    Append, Appended, EngineError, Target,
     common::{
         batcher::{Entry, Reply, Turn},
         matches::complement,
-        merging::{Merger, Publish},
+        merging::Merger,
     },
-    engine::deduplication::{Deduplicated, Keys},
 };
 
 /// Messages gathered into one chunk: the most one publish may bring, and few enough for a message that stays behind not to
@@ -18,60 +17,51 @@ const MAX_GATHERED: usize = 1000;
 /// Bytes gathered into one chunk.
 const MAX_GATHERED_BYTES: usize = 1 << 20;
 
-pub(super) struct QueuedPublish {
-    pub publish: Publish,
-    /// The filtered queues that take any of the messages, with the indexes of those.
-    pub accepted: Vec<(QueueRef, Vec<u32>)>,
-}
-
 /// Several publishes as one.
 pub(super) struct MergedPublish {
     /// The number of messages of each publish.
-    appends: Vec<(usize, Reply<Deduplicated>)>,
+    appends: Vec<(usize, Reply<Appended>)>,
     pub append: Append,
     /// The number of targets before those of the filtered queues.
     pub unfiltered_targets: usize,
-    pub keys: Option<Keys>,
 }
 
 impl MergedPublish {
-    pub(super) fn next(turn: &mut Turn<QueuedPublish, Deduplicated>) -> Option<Self> {
+    pub(super) fn next(turn: &mut Turn<Append, Appended>) -> Option<Self> {
         let mut merger = Merger::new(MAX_GATHERED, MAX_GATHERED_BYTES);
-        let entries = turn.next_batch(|queued| merger.accepts(&queued.publish.0, queued.publish.1.as_ref()))?;
+        let entries = turn.next_batch(|queued| merger.accepts(queued))?;
 
-        let mut merged: Option<Publish> = None;
+        let mut merged: Option<Append> = None;
         let mut appends = Vec::with_capacity(entries.len());
         let mut recipients = BTreeMap::new();
-        for Entry { item: QueuedPublish { publish, accepted }, reply, .. } in entries {
-            let shift = merged.as_ref().map_or(0, |(append, _)| append.messages.len() as u32);
-            for (queue, indexes) in accepted {
+        for Entry { item: mut publish, reply, .. } in entries {
+            let shift = merged.as_ref().map_or(0, |append| append.messages.len() as u32);
+            for (queue, indexes) in std::mem::take(&mut publish.matches).accepted {
                 let (_, all) = recipients.entry(queue.incarnation).or_insert((queue, Vec::new()));
                 all.extend(indexes.into_iter().map(|index| index + shift));
             }
 
-            appends.push((publish.0.messages.len(), reply));
+            appends.push((publish.messages.len(), reply));
             match &mut merged {
                 Some(merged) => extend(merged, publish),
                 None => merged = Some(publish),
             }
         }
 
-        let (mut append, keys) = merged?;
+        let mut append = merged?;
         let unfiltered_targets = append.targets.len();
         for (queue, indexes) in recipients.into_values() {
             append.targets.push(Target { queue, filtered: complement(&indexes, append.messages.len()) });
         }
-        Some(Self { appends, append, unfiltered_targets, keys })
+        Some(Self { appends, append, unfiltered_targets })
     }
 
-    pub(super) fn settle(self, mut result: Result<Deduplicated, EngineError>) {
+    pub(super) fn settle(self, mut result: Result<Appended, EngineError>) {
         let mut from = 0;
         for (count, reply) in self.appends {
-            let own = result.as_mut().map_err(|error| error.clone()).map(|all| Deduplicated {
-                appended: Appended {
-                    message_ids: all.appended.message_ids[from..from + count].to_vec(),
-                    publish_time_ms: all.appended.publish_time_ms,
-                },
+            let own = result.as_mut().map_err(|error| error.clone()).map(|all| Appended {
+                message_ids: all.message_ids[from..from + count].to_vec(),
+                publish_time_ms: all.publish_time_ms,
                 duplicates: all
                     .duplicates
                     .iter()
@@ -86,8 +76,8 @@ impl MergedPublish {
     }
 }
 
-fn extend((append, keys): &mut Publish, (next, next_keys): Publish) {
-    if let (Some(keys), Some(next)) = (keys, next_keys) {
+fn extend(append: &mut Append, next: Append) {
+    if let (Some(keys), Some(next)) = (&mut append.keys, next.keys) {
         keys.hashes.extend(next.hashes);
     }
 

@@ -461,8 +461,8 @@ async fn message_ids_are_unique_across_topics_and_increase_within_one() {
                 [1, 1000, 1000, 1000, 1000, 95, 1, 1000].into_iter().zip([&rig.broker, &other].into_iter().cycle())
             {
                 let messages = vec![EncodedMessage::encode(b"m", [], ""); count];
-                let append = Append { topic: topic.clone(), messages, targets: Vec::new(), route_version };
-                ids.extend(node.appended(append).await.unwrap().message_ids);
+                let append = Append::new(topic.clone(), messages, Vec::new(), route_version);
+                ids.extend(node.append(append).await.unwrap().message_ids);
             }
             assert!(ids.is_sorted());
             ids

@@ -9,7 +9,7 @@ use crate::broker::{
 const WINDOW_MS: u64 = 600_000;
 
 /// Each message is its text and its key.
-async fn publish(rig: &Rig, messages: &[(&str, u128)]) -> Result<Deduplicated, EngineError> {
+async fn publish(rig: &Rig, messages: &[(&str, u128)]) -> Result<Appended, EngineError> {
     let encoded = messages.iter().map(|(text, _)| EncodedMessage::encode(text.as_bytes(), [], "")).collect();
     let keys = Keys { hashes: messages.iter().map(|(_, key)| Some(*key)).collect(), window_ms: WINDOW_MS, limit: 1_000_000 };
     rig.broker.append_once(rig.routed(encoded, Vec::new()).await?, keys).await
@@ -130,7 +130,7 @@ async fn a_publish_that_reached_only_some_shards_is_finished_once_by_any_node() 
     let (one, two) = tokio::join!(publish(&b, &[("b again", 2), ("c", 3)]), publish(&c, &[("a again", 1)]));
     let (one, two) = (one.unwrap(), two.unwrap());
     assert_eq!((&one.duplicates[..], &two.duplicates[..]), (&[0][..], &[0][..]));
-    assert_eq!(one.appended.message_ids[0], two.appended.message_ids[0] + 1);
+    assert_eq!(one.message_ids[0], two.message_ids[0] + 1);
     assert_eq!(drain(&a, &healthy).await, ["c"]);
     assert_eq!(drain(&a, &failing).await, ["a", "b", "c"]);
 
@@ -179,7 +179,7 @@ async fn race_with_the_same_keys(cluster: &Cluster, placement: Placement) {
     let run = async |(rig, size): (&Rig, usize)| {
         let mut ids = Vec::new();
         for request in messages.chunks(size) {
-            ids.extend(publish(rig, request).await.unwrap().appended.message_ids);
+            ids.extend(publish(rig, request).await.unwrap().message_ids);
         }
         ids
     };

@@ -60,10 +60,7 @@ async fn a_publish_to_waiting_streams_costs_one_call_and_one_for_each_ack() {
     let before = function_calls(&server);
     for number in 0..10 {
         let messages = vec![EncodedMessage::encode(number.to_string().as_bytes(), [], "key")];
-        rig.broker
-            .appended(Append { topic: rig.topic.clone(), messages, targets: targets.clone(), route_version })
-            .await
-            .unwrap();
+        rig.broker.append(Append::new(rig.topic.clone(), messages, targets.clone(), route_version)).await.unwrap();
         for (session, queue) in &streams {
             let leased = receive(&rig, queue, session, 1000).await;
             assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), [number.to_string()]);

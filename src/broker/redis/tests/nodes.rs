@@ -90,9 +90,8 @@ async fn a_queue_made_on_one_node_gets_what_is_published_on_another_afterwards()
     let mut events = b.broker.events();
     let queue = a.queue(1, |_| {}).await;
     let message = EncodedMessage::encode(b"m", [], "");
-    let append =
-        Append { topic: b.topic.clone(), messages: vec![message.clone()], targets: Vec::new(), route_version: stale.version };
-    assert_eq!(b.broker.appended(append).await, Err(EngineError::Stale));
+    let append = Append::new(b.topic.clone(), vec![message.clone()], Vec::new(), stale.version);
+    assert_eq!(b.broker.append(append).await, Err(EngineError::Stale));
     b.append(vec![message], Vec::new()).await.unwrap();
     assert_eq!(a.texts(&queue, 5).await, ["m"]);
     let told =
@@ -258,8 +257,8 @@ async fn who_acts_on_an_older_record_is_refused() {
     a.change(change(Kind::Topic, "topic", expect, true, Effect::OpenTopic(topic))).await.unwrap();
     let targets = vec![Target { queue: queue.clone(), filtered: Vec::new() }];
     let messages = vec![EncodedMessage::encode(b"m", [], "")];
-    let append = Append { topic: b.topic.clone(), messages, targets, route_version: route };
-    assert_eq!(b.broker.appended(append).await, Err(EngineError::Stale));
+    let append = Append::new(b.topic.clone(), messages, targets, route);
+    assert_eq!(b.broker.append(append).await, Err(EngineError::Stale));
     b.publish(&["again"]).await;
     let gone = change(Kind::Subscription, "s1", Expect::Version(changed), false, Effect::CloseQueue(queue.clone()));
     a.change(gone).await.unwrap();

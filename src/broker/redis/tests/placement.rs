@@ -57,7 +57,7 @@ async fn deliver(cluster: &Cluster, publisher: &Rig, consumer: &Rig, streams: &[
     let total = |count: fn(&Server) -> u64| cluster.servers.iter().map(count).sum::<u64>();
     let append = publisher.routed(vec![EncodedMessage::encode(b"m", [], "")], Vec::new()).await.unwrap();
     let before = (total(function_calls), total(broadcasts));
-    publisher.broker.appended(append).await.unwrap();
+    publisher.broker.append(append).await.unwrap();
     for (session, queue) in streams {
         let leased = receive(consumer, queue, session, 1000).await;
         assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), ["m"]);

@@ -35,10 +35,10 @@ async fn publishes_for_different_tenants_share_a_call() {
 
     let publishes = [("a", 1), ("b", 0), ("c", 1)].map(|(text, tenant)| {
         let messages = ["for nobody", text].map(|text| EncodedMessage::encode(text.as_bytes(), [], "")).into();
-        let append = Append { topic: rig.topic.clone(), messages, targets: Vec::new(), route_version };
+        let append = Append::new(rig.topic.clone(), messages, Vec::new(), route_version);
         let matches =
             Matches { filtered: FilteredQueues::new(queues.clone()), accepted: vec![(queues[tenant].clone(), vec![1])] };
-        rig.broker.append(append, AppendOptions { matches, ..AppendOptions::default() })
+        rig.broker.append(Append { matches, ..append })
     });
     futures::future::try_join_all(publishes).await.unwrap();
 

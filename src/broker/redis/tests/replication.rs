@@ -98,7 +98,7 @@ async fn a_publish_whose_caller_leaves_while_it_waits_is_not_stored() {
     let mut rig = Rig::on(&server.url(0), None).await;
     let queue = rig.queue(1, |_| {}).await;
     let abandoned = rig.routed(vec![EncodedMessage::encode(b"abandoned", [], "")], Vec::new()).await.unwrap();
-    assert!(futures::FutureExt::now_or_never(rig.broker.appended(abandoned)).is_none());
+    assert!(futures::FutureExt::now_or_never(rig.broker.append(abandoned)).is_none());
     publish(&rig, "kept").await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["kept"]);
 }

@@ -7,7 +7,6 @@ use super::{
     verifying::assert_intact,
     *,
 };
-use crate::broker::conformance::Shorthand;
 
 /// A topic with retention, one queue in its slot, and one on a shard that has nothing else.
 struct Spread {
@@ -194,7 +193,7 @@ async fn a_subscription_on_a_lost_shard_can_be_removed_and_is_cleaned_up_when_th
     spread.cluster.servers[far_shard].kill();
     let Spread { rig, far, near, cluster } = &mut spread;
     let outdated = rig.routed(vec![EncodedMessage::encode(b"failed", [], "")], Vec::new()).await.unwrap();
-    rig.broker.appended(outdated.clone()).await.unwrap_err();
+    rig.broker.append(outdated.clone()).await.unwrap_err();
 
     let change_of = async |queue: &QueueRef, keeps_record: bool, effect: Effect| {
         let name = format!("s{}", queue.incarnation);
@@ -216,7 +215,7 @@ async fn a_subscription_on_a_lost_shard_can_be_removed_and_is_cleaned_up_when_th
 
     rig.change(change_of(far, false, Effect::CloseQueue(far.clone())).await).await.unwrap();
     rig.change(change_of(&detached, true, Effect::DetachQueue(detached.clone())).await).await.unwrap();
-    assert_eq!(rig.broker.appended(outdated).await.map(drop), Err(EngineError::Stale));
+    assert_eq!(rig.broker.append(outdated).await.map(drop), Err(EngineError::Stale));
     rig.publish(&["after"]).await;
     assert_eq!(drain(rig, near).await, ["before", "failed", "after"]);
 

@@ -147,13 +147,13 @@ async fn a_publish_during_a_short_stop_is_stored_once() {
     let queue = rig.queue(1, |_| {}).await;
     server.pause(true);
     let publishes = futures::future::join_all((0..20).map(|n| {
-        let append = Append {
-            topic: rig.topic.clone(),
-            messages: vec![EncodedMessage::encode(format!("m{n:02}").as_bytes(), [], "")],
-            targets: vec![Target { queue: queue.clone(), filtered: Vec::new() }],
-            route_version: 2,
-        };
-        rig.broker.appended(append)
+        let append = Append::new(
+            rig.topic.clone(),
+            vec![EncodedMessage::encode(format!("m{n:02}").as_bytes(), [], "")],
+            vec![Target { queue: queue.clone(), filtered: Vec::new() }],
+            2,
+        );
+        rig.broker.append(append)
     }));
     let resume = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -336,7 +336,7 @@ async fn a_slow_server_is_waited_for() {
     let publishes = futures::future::join_all((0..10).map(|n| {
         let message = EncodedMessage::encode(format!("m{n}").as_bytes(), [], "");
         let targets = vec![Target { queue: queue.clone(), filtered: Vec::new() }];
-        rig.broker.appended(Append { topic: rig.topic.clone(), messages: vec![message], targets, route_version })
+        rig.broker.append(Append::new(rig.topic.clone(), vec![message], targets, route_version))
     }));
     let tokens = [leased[0].token];
     let acknowledged = rig.broker.acknowledge(&queue, &tokens, Urgency::Now);
@@ -382,13 +382,13 @@ async fn calls_cut_off_before_their_answer_are_carried_out_once() {
     };
     let queue = rig.queue(1, config).await;
     let session = rig.session(&queue);
-    let append = Append {
-        topic: rig.topic.clone(),
-        messages: ["a", "b"].map(|text| EncodedMessage::encode(text.as_bytes(), [], "")).into(),
-        targets: vec![Target { queue: queue.clone(), filtered: Vec::new() }],
-        route_version: rig.broker.route(&rig.topic).await.unwrap().version,
-    };
-    let ids = cut_off(&server, &proxy, rig.broker.appended(append)).await.unwrap().message_ids;
+    let append = Append::new(
+        rig.topic.clone(),
+        ["a", "b"].map(|text| EncodedMessage::encode(text.as_bytes(), [], "")).into(),
+        vec![Target { queue: queue.clone(), filtered: Vec::new() }],
+        rig.broker.route(&rig.topic).await.unwrap().version,
+    );
+    let ids = cut_off(&server, &proxy, rig.broker.append(append)).await.unwrap().message_ids;
     assert_eq!(ids.len(), 2);
     assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 2);
 

@@ -298,7 +298,7 @@ async fn a_publish_without_the_library_fails_if_a_repair_has_removed_its_payload
         store.server.command::<()>(0, &["CONFIG", "SET", "maxmemory", "1"]);
         assert_eq!(problems(&store.rig, Mode::Repair).await.len(), 1);
     };
-    proxy.overtake("EVAL", other.broker.append(append, AppendOptions::default()), repair).await.unwrap_err();
+    proxy.overtake("EVAL", other.broker.append(append), repair).await.unwrap_err();
 
     assert_intact(&store.rig.broker).await;
 }
@@ -321,7 +321,7 @@ async fn a_repair_keeps_a_payload_that_is_indexed_just_before_its_removal() {
                 stored.notify_one();
                 searched.notified().await;
             };
-            publisher_proxy.overtake("EVAL", publisher.broker.append(append, AppendOptions::default()), pause).await.unwrap();
+            publisher_proxy.overtake("EVAL", publisher.broker.append(append), pause).await.unwrap();
             published.notify_one();
         };
         let repair = async {

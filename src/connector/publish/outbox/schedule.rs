@@ -202,11 +202,8 @@ mod tests {
     use super::*;
     use crate::{
         broker::{
-            EngineError,
-            engine::{
-                deduplication::Deduplicated,
-                outbox::{RowKey, Transfer},
-            },
+            Appended, EngineError,
+            engine::outbox::{RowKey, Transfer},
         },
         connector::rig::{Rig, eventually},
         model::{EncodedMessage, TopicName},
@@ -244,7 +241,7 @@ mod tests {
             Ok(Some(self.rows.lock().iter().filter(is_selected).cloned().collect()))
         }
 
-        async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError> {
+        async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Appended>, EngineError> {
             for (key, rejection) in transfer.rows {
                 if key.id == POISON && !self.is_repaired.load(SeqCst) {
                     self.panics.fetch_add(1, SeqCst);

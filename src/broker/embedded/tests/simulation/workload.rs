@@ -26,7 +26,6 @@ use crate::{
         Append, Backoff, DeadlineChange, Deferral, Demand, Effect, Engine, EngineError, Expect, Filter, Kind, LeaseToken,
         Outcome, PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef, Urgency,
         conformance::{START_MS, Shorthand, change, lease_request, retry},
-        engine::deduplication::Deduplicated,
     },
     model::EncodedMessage,
 };
@@ -184,10 +183,10 @@ impl World {
         let (broker, topic) = (self.broker(), topic_ref(topic));
         let call = async move {
             let route_version = broker.route(&topic).await?.version;
-            let append = Append { topic, messages, targets, route_version };
+            let append = Append::new(topic, messages, targets, route_version);
             let result = match keys {
                 Some(keys) => broker.append_once(append, keys).await,
-                None => broker.appended(append).await.map(Deduplicated::from),
+                None => broker.append(append).await,
             };
             match result {
                 Err(EngineError::Full(_)) => Ok(None),
@@ -195,7 +194,7 @@ impl World {
             }
         };
         self.call(call, |world, appended| {
-            let Some(Deduplicated { appended, duplicates, .. }) = appended else {
+            let Some(appended) = appended else {
                 for number in numbers {
                     world.check_first_copy(number, None);
                     world.oracle.set_stored(number, Fact::No);
@@ -205,7 +204,7 @@ impl World {
             world.note(format_args!("published {numbers:?} at {}", appended.publish_time_ms));
             world.count("messages published", numbers.len());
             for (at, (number, id)) in (0..).zip(numbers.zip(appended.message_ids)) {
-                if duplicates.contains(&at) {
+                if appended.duplicates.contains(&at) {
                     world.check_duplicate(number, id);
                     continue;
                 }

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    broker::postgres::{
-        encoding::encode,
-        log::{
-            Directory, SEAL_BYTES,
-            hints::{Hint, MAX_HINTED_MESSAGES},
+    broker::{
+        Append,
+        postgres::{
+            encoding::encode,
+            log::{
+                Directory, SEAL_BYTES,
+                hints::{Hint, MAX_HINTED_MESSAGES},
+            },
         },
-        node::Publish,
     },
     model::EncodedMessage,
 };
@@ -101,8 +103,8 @@ impl Draft {
 }
 
 /// The publishes have the same route.
-pub fn drafts(publishes: &[Publish]) -> Vec<Draft> {
-    let messages: Vec<&EncodedMessage> = publishes.iter().flat_map(|publish| &publish.append.messages).collect();
+pub fn drafts(publishes: &[Append]) -> Vec<Draft> {
+    let messages: Vec<&EncodedMessage> = publishes.iter().flat_map(|publish| &publish.messages).collect();
     let (mut drafts, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (end, message) in (1..).zip(&messages) {
         bytes += message.wire().len();
@@ -112,14 +114,14 @@ pub fn drafts(publishes: &[Publish]) -> Vec<Draft> {
         }
     }
     let mut offset = 0;
-    for Publish { append, matches, .. } in publishes {
+    for append in publishes {
         for target in &append.targets {
             for index in target.filtered.iter().map(|index| offset + *index as usize) {
                 let at = drafts.partition_point(|draft| draft.end() <= index);
                 drafts[at].exclude(target.queue.incarnation, index);
             }
         }
-        for (queue, taken) in &matches.accepted {
+        for (queue, taken) in &append.matches.accepted {
             for index in taken.iter().map(|index| offset + *index as usize) {
                 let at = drafts.partition_point(|draft| draft.end() <= index);
                 drafts[at].include(queue.incarnation, index);
@@ -128,8 +130,8 @@ pub fn drafts(publishes: &[Publish]) -> Vec<Draft> {
         offset += append.messages.len();
     }
 
-    if let Some(Publish { append, matches, .. }) = publishes.first().filter(|first| first.matches.filtered.is_some()) {
-        let all = append.targets.len() + matches.filtered_queues().len();
+    if let Some(append) = publishes.first().filter(|first| first.matches.filtered.is_some()) {
+        let all = append.targets.len() + append.matches.filtered_queues().len();
         for draft in &mut drafts {
             let unfiltered = append.targets.iter().map(|target| target.queue.incarnation);
             let recipients: BTreeSet<u64> = unfiltered.chain(draft.exclusions.keys().copied()).collect();

@@ -8,13 +8,12 @@ use super::{Draft, drafts};
 use crate::{
     broker::{
         Append, EngineError, QueueConfig, Target,
-        common::matches::Matches,
         engine::bulk::{BATCH_MESSAGES, Batch, Holder, Import, Scope},
         postgres::{
             database::Purpose,
             encoding::encode,
             log::{END, Log, SEAL_BYTES, Tally},
-            node::{Node, Publish},
+            node::Node,
             queue::{
                 journal::{self, Op},
                 replica::Replica,
@@ -89,9 +88,8 @@ impl Importer {
                 Target { queue: queue.clone(), filtered: filtered[start..end].iter().map(|at| at - run.start as u32).collect() }
             };
             let (messages, targets) = (batch.messages[run.clone()].to_vec(), targets.iter().map(within).collect());
-            let append = Append { topic: self.scope.topic.clone(), messages, targets, route_version: 0 };
-            let publish = Publish { append, keys: None, matches: Matches::default() };
-            chunks.extend(drafts(&[publish]).into_iter().map(|draft| (run.start + draft.start, draft)));
+            let append = Append::new(self.scope.topic.clone(), messages, targets, 0);
+            chunks.extend(drafts(&[append]).into_iter().map(|draft| (run.start + draft.start, draft)));
         }
         chunks
     }
