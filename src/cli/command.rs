@@ -7,11 +7,11 @@ use super::{
     apply::{self, Apply},
     arguments::Sources,
     backup::{self, Backup, Restore},
-    bench::{self, Bench},
+    bench,
     check_config::{self, CheckConfig},
     completions, cutover,
     emulator::{self, Emulator},
-    healthcheck::Probe,
+    healthcheck::{self, Healthcheck},
     import::{self, Import},
     init::{
         self,
@@ -52,7 +52,7 @@ pub(crate) enum Command {
     /// Validate the settings and print their effective values, with secrets masked
     CheckConfig(CheckConfig),
     /// Check the health of a running node; exits with 0 if it is serving
-    Healthcheck(Probe),
+    Healthcheck(Healthcheck),
     /// Create, import, list and revoke service account keys
     #[command(subcommand)]
     Keys(Keys),
@@ -69,7 +69,7 @@ pub(crate) enum Command {
     /// Delete all resources of a project, for example between tests
     Reset(Reset),
     /// Run a load test against a Pub/Sub endpoint and print the results as JSON
-    Bench(Bench),
+    Bench(crate::tools::bench::Options),
     /// Run the transport baseline for `bench`: a server that stores nothing
     #[command(hide = true)]
     Floor,
@@ -118,7 +118,7 @@ impl Command {
             Self::Init(platform) => init::run(platform, sources).map(succeeded)?,
             Self::Secrets(verb) => init::secrets::run(verb, sources).map(succeeded)?,
             Self::CheckConfig(flags) => check_config::run(flags, sources).map(succeeded)?,
-            Self::Healthcheck(flags) => flags.run(sources.for_tool()?).map(succeeded)?,
+            Self::Healthcheck(flags) => healthcheck::run(flags, sources.for_tool()?).map(succeeded)?,
             Self::Keys(verb) => keys::run(verb, &sources.for_tool()?).map(succeeded)?,
             Self::Inspect(flags) => inspect::inspect(flags, &sources.for_tool()?).map(succeeded)?,
             Self::Apply(flags) => apply::run(flags)?,

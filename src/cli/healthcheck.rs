@@ -20,7 +20,11 @@ use crate::{
 
 /// Arguments of `landline healthcheck`.
 #[derive(Debug, Clone, Args)]
-pub struct Healthcheck {
+pub(crate) struct Healthcheck {
+    /// Port of the node on this machine. Overrides PORT (8085)
+    #[arg(long, value_name = "PORT", conflicts_with = "address")]
+    pub port: Option<u16>,
+
     /// Address of the node; defaults to BIND and PORT
     #[arg(long, value_name = "HOST:PORT")]
     pub address: Option<String>,
@@ -47,24 +51,6 @@ pub struct Healthcheck {
     pub timeout_seconds: u64,
 }
 
-/// The command's flags. [`Healthcheck`] is public, so it cannot gain a field.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct Probe {
-    /// Port of the node on this machine. Overrides PORT (8085)
-    #[arg(long, value_name = "PORT", conflicts_with = "address")]
-    pub port: Option<u16>,
-
-    #[command(flatten)]
-    pub check: Healthcheck,
-}
-
-impl Probe {
-    pub fn run(&self, mut config: Config) -> Result<(), CommandError> {
-        config.api.port = self.port.unwrap_or(config.api.port);
-        run(&self.check, &config)
-    }
-}
-
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HealthError {
     #[error("not an address: {0}")]
@@ -83,9 +69,10 @@ pub(crate) enum HealthError {
 ///
 /// # Errors
 /// [`CommandError::Unhealthy`] when the server can't be reached in time or does not serve.
-pub(crate) fn run(check: &Healthcheck, config: &Config) -> Result<(), CommandError> {
-    let address = check.address.clone().unwrap_or_else(|| local_address(config));
-    let client = client(check, config)?;
+pub(crate) fn run(check: &Healthcheck, mut config: Config) -> Result<(), CommandError> {
+    config.api.port = check.port.unwrap_or(config.api.port);
+    let address = check.address.clone().unwrap_or_else(|| local_address(&config));
+    let client = client(check, &config)?;
     let runtime = crate::cli::runtime()?;
     let limit = Duration::from_secs(check.timeout_seconds);
     let status = runtime.block_on(async { tokio::time::timeout(limit, ask(&address, client)).await });

@@ -5,7 +5,6 @@
 
 pub(crate) mod baseline;
 mod client;
-mod consumers;
 mod idle;
 mod latency;
 mod load;
@@ -19,7 +18,6 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 
 use client::Client;
-pub(crate) use consumers::Consumers;
 pub use report::Report;
 
 /// What to measure.
@@ -116,6 +114,26 @@ pub struct Options {
     /// Idle timeout after which missing messages count as lost.
     #[arg(long, default_value_t = 30)]
     pub patience_seconds: u64,
+    /// Enable exactly-once delivery, and wait until every ack is confirmed.
+    #[arg(long)]
+    #[serde(skip)]
+    pub exactly_once: bool,
+    /// For `drain` and `ordered`: enable ordering, and mix the --keys ordering keys within each Publish request.
+    #[arg(long)]
+    #[serde(skip)]
+    pub interleave_keys: bool,
+    /// Give every message a unique `id` attribute, for a --topic with duplicate detection.
+    #[arg(long, requires = "topic")]
+    #[serde(skip)]
+    pub unique_ids: bool,
+    /// For `end-to-end`: publish for this long, at most 10,000 messages ahead of the consumers.
+    #[arg(long, conflicts_with = "messages", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[serde(skip)]
+    pub seconds: Option<u64>,
+    /// Flow control limit of each stream in the throughput scenarios; defaults to 1000 messages.
+    #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
+    #[serde(skip)]
+    pub max_outstanding: Option<i64>,
 }
 
 impl Options {
@@ -129,8 +147,8 @@ impl Options {
 ///
 /// # Errors
 /// A text that says which call failed and why.
-pub(crate) async fn run_with(options: &Options, consumers: Consumers) -> Result<Report, String> {
-    if consumers.interleave_keys && !matches!(options.scenario, Scenario::Drain | Scenario::Ordered) {
+pub(crate) async fn run(options: &Options) -> Result<Report, String> {
+    if options.interleave_keys && !matches!(options.scenario, Scenario::Drain | Scenario::Ordered) {
         return Err("--interleave-keys applies only to the drain and ordered scenarios".into());
     }
     if options.shaping != Shaping::None && options.scenario != Scenario::Publish {
@@ -139,10 +157,10 @@ pub(crate) async fn run_with(options: &Options, consumers: Consumers) -> Result<
     if options.topic.is_some() && options.scenario != Scenario::Publish {
         return Err("--topic applies only to the publish scenario".into());
     }
-    if consumers.seconds.is_some() && options.scenario != Scenario::EndToEnd {
+    if options.seconds.is_some() && options.scenario != Scenario::EndToEnd {
         return Err("--seconds applies only to the end-to-end scenario".into());
     }
-    let client = Client::open(options, consumers).await?;
+    let client = Client::open(options).await?;
     let report = match options.scenario {
         Scenario::Publish => load::publish(options, &client).await,
         Scenario::Drain => load::drain(options, &client).await,

@@ -7,7 +7,7 @@ use prost::encoding;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use super::{Consumers, Options, Scenario, Shaping};
+use super::{Options, Scenario, Shaping};
 use crate::{
     api::proto::pubsub::{
         CreateSchemaRequest, DeleteSchemaRequest, DeleteSubscriptionRequest, DeleteTopicRequest, Encoding, JavaScriptUdf,
@@ -33,7 +33,8 @@ const ATTRIBUTES: [(&str, &str); 2] = [("kind", "bench"), ("region", "eu-west-1"
 
 pub struct Client {
     scenario: Scenario,
-    pub consumers: Consumers,
+    interleave_keys: bool,
+    exactly_once: bool,
     channels: Vec<Connection>,
     pub topic: String,
     pub subscriptions: Vec<String>,
@@ -42,7 +43,7 @@ pub struct Client {
 }
 
 impl Client {
-    pub async fn open(options: &Options, consumers: Consumers) -> Result<Self, String> {
+    pub async fn open(options: &Options) -> Result<Self, String> {
         let target =
             Target { ca_file: options.ca_file.clone(), key_file: options.key_file.clone(), ..Target::plain(&options.endpoint) };
         let channels = target
@@ -56,7 +57,8 @@ impl Client {
         };
         let client = Self {
             scenario: options.scenario,
-            consumers,
+            interleave_keys: options.interleave_keys,
+            exactly_once: options.exactly_once,
             channels,
             topic: options.topic.clone().unwrap_or_else(|| format!("projects/{}/topics/bench-{run}", options.project)),
             lasting: options.topic.is_some(),
@@ -72,7 +74,8 @@ impl Client {
     pub async fn beside(&self) -> Result<Self, String> {
         let beside = Self {
             scenario: Scenario::EndToEnd,
-            consumers: Consumers::default(),
+            interleave_keys: false,
+            exactly_once: false,
             channels: self.channels.clone(),
             topic: format!("{}-beside", self.topic),
             lasting: false,
@@ -100,9 +103,8 @@ impl Client {
                 name: self.subscriptions[n].clone(),
                 topic: self.topic.clone(),
                 ack_deadline_seconds: 600,
-                enable_message_ordering: matches!(self.scenario, Scenario::Ordered | Scenario::Hold)
-                    || self.consumers.interleave_keys,
-                enable_exactly_once_delivery: self.consumers.exactly_once,
+                enable_message_ordering: matches!(self.scenario, Scenario::Ordered | Scenario::Hold) || self.interleave_keys,
+                enable_exactly_once_delivery: self.exactly_once,
                 retain_acked_messages: self.scenario == Scenario::Seek,
                 filter: if self.scenario == Scenario::Filtered { FILTER.into() } else { String::new() },
                 ..Default::default()

@@ -15,14 +15,17 @@ use super::{
 };
 use crate::api::proto::pubsub::{PublishRequest, StreamingPullRequest};
 
+/// The default flow control limit of Google's client libraries.
+const OUTSTANDING: i64 = 1000;
+
 /// Publishes every message; answers how many the server confirmed.
 pub async fn publish_all(options: &Options, client: &Client, keys: u64, schedule: &Arc<Schedule>) -> Result<u64, String> {
     let mut tasks = JoinSet::new();
     // One request carries one key, as with Google's clients, unless the keys are what is measured.
-    let share = if options.scenario == Scenario::Hold || client.consumers.interleave_keys { 1 } else { options.batch() };
+    let share = if options.scenario == Scenario::Hold || options.interleave_keys { 1 } else { options.batch() };
     // Only one request at a time keeps the order of every key. `hold` does not check it.
     let publishers = if keys > 0 && options.scenario != Scenario::Hold { 1 } else { options.publishers };
-    let run = client.consumers.unique_ids.then(now_nanos);
+    let run = options.unique_ids.then(now_nanos);
     for n in 0..publishers {
         let (mut publisher, topic, schedule, options) =
             (client.publisher(n as usize), client.topic.clone(), schedule.clone(), options.clone());
@@ -67,9 +70,9 @@ struct Tally {
 
 /// The streams of each subscription.
 pub async fn open_streams(options: &Options, client: &Client) -> Result<Vec<Vec<Stream>>, String> {
+    let limit = options.max_outstanding.unwrap_or(OUTSTANDING);
     let wanted = client.subscriptions.iter().flat_map(|subscription| (0..options.streams).map(move |n| (n, subscription)));
-    let opening =
-        stream::iter(wanted).map(|(n, subscription)| client.stream(n as usize, subscription, client.consumers.max_outstanding()));
+    let opening = stream::iter(wanted).map(|(n, subscription)| client.stream(n as usize, subscription, limit));
     let mut opened = opening.buffered(AT_ONCE).try_collect::<Vec<_>>().await?.into_iter();
     Ok(client.subscriptions.iter().map(|_| opened.by_ref().take(options.streams as usize).collect()).collect())
 }
@@ -183,7 +186,7 @@ pub async fn publish(options: &Options, client: &Client) -> Result<Report, Strin
 }
 
 pub async fn drain(options: &Options, client: &Client) -> Result<Report, String> {
-    let ordered = client.consumers.interleave_keys;
+    let ordered = options.interleave_keys;
     let schedule = Schedule::counted(options.messages);
     let published = publish_all(options, client, if ordered { options.keys } else { 0 }, &schedule).await?;
     let watch = Watch::start(options);
@@ -217,7 +220,7 @@ pub async fn hold(options: &Options, client: &Client) -> Result<Report, String> 
 pub async fn end_to_end(options: &Options, client: &Client, keys: u64) -> Result<Report, String> {
     let streams = open_streams(options, client).await?;
     let watch = Watch::start(options);
-    let schedule = match client.consumers.seconds {
+    let schedule = match options.seconds {
         Some(seconds) => Schedule::timed(Duration::from_secs(seconds)),
         None => Schedule::counted(options.messages),
     };
