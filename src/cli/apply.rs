@@ -76,8 +76,6 @@ pub(crate) enum ApplyError {
         .0.iter().map(|topic| describe_replaced(topic) + NEXT_LINE).collect::<String>()
     )]
     DeletedTopics(BTreeSet<String>),
-    #[error("{}", .0.about("cannot look for references to what --prune would delete"))]
-    ReferencesUnknown(Failure),
     #[error(
         "{}nothing was changed; add what is needed to the file, or remove the references; `deadLetterPolicy: null` and \
          `schemaSettings: null` clear those fields",
@@ -130,7 +128,7 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
             failure: failure.with_issuer_hint(),
             endpoint: apply.destination.target.endpoint.clone(),
         })?;
-        check_references(&document, &plan, &caller).await?;
+        check_references(&plan)?;
         check_policies(&document, &plan, &apply.prune, &caller).await?;
         let mut out = std::io::stdout().lock();
         write!(out, "{plan}").and_then(|()| out.flush()).map_err(OutputError)?;
@@ -167,8 +165,8 @@ async fn check_deleted_topics(plan: &Plan, caller: &Remote) -> Result<(), ApplyE
     if replaced.is_empty() { Ok(()) } else { Err(ApplyError::DeletedTopics(replaced)) }
 }
 
-async fn check_references(document: &Document, plan: &Plan, caller: &Remote) -> Result<(), ApplyError> {
-    let broken = plan.broken_references(document, caller).await.map_err(ApplyError::ReferencesUnknown)?;
+fn check_references(plan: &Plan) -> Result<(), ApplyError> {
+    let broken = plan.broken_references();
     if broken.is_empty() { Ok(()) } else { Err(ApplyError::BrokenReferences(broken)) }
 }
 

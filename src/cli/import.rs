@@ -139,7 +139,7 @@ async fn rejections(document: &Value) -> Result<Vec<String>, CommandError> {
     let (sandbox, mut errors) = (sandbox::open().await?, Vec::new());
     let plan = Plan::make(&document, &sandbox, &[]).await.map_err(|(place, failure)| ImportError::Plan { place, failure })?;
     for step in plan.steps {
-        let failures = Plan { steps: vec![step], unchanged: 0 }.carry_out(&sandbox).await.err().unwrap_or_default();
+        let failures = Plan { steps: vec![step], ..Plan::default() }.carry_out(&sandbox).await.err().unwrap_or_default();
         errors.extend(failures.iter().map(|(step, failure)| failure.about(&format!("{} {}", step.kind.noun(), step.name))));
     }
     Ok(errors)

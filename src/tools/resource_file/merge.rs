@@ -147,7 +147,7 @@ impl Plan {
             Ok(steps(resource, history.versions(resource.kind, &resource.name), have, new.contains(&resource.name)))
         });
         let steps: Vec<Vec<_>> = steps.buffered(CONCURRENCY).try_collect().await?;
-        Ok(Self { steps: steps.into_iter().flatten().collect(), unchanged: 0 })
+        Ok(Self { steps: steps.into_iter().flatten().collect(), ..Self::default() })
     }
 }
 

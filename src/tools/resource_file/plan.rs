@@ -13,6 +13,7 @@ use super::{
     compare::{self, Change},
     document::{Document, Kind, Resource},
     incomplete,
+    references::{Reference, references},
 };
 use crate::{
     model::labels::{DELIVER_AT_LABEL, Holder},
@@ -52,6 +53,8 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// Resources that are as the file has them.
     pub unchanged: usize,
+    /// What the file's resources need, whether they change or not.
+    pub(crate) references: Vec<Reference>,
 }
 
 impl Plan {
@@ -64,12 +67,16 @@ impl Plan {
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
     {
         let steps = stream::iter(&document.resources).map(|resource| async move {
-            let step = read(resource, caller).await.map(|have| compare(resource, have));
+            let step = read(resource, caller).await.map(|have| (references(resource, have.as_ref()), compare(resource, have)));
             step.map_err(|failure| (format!("{}: {}", resource.place, resource.name), failure))
         });
-        let steps: Vec<_> = steps.buffered(CONCURRENCY).try_collect().await?;
+        let (references, steps): (Vec<Vec<Reference>>, Vec<Option<Step>>) = steps.buffered(CONCURRENCY).try_collect().await?;
         let unchanged = steps.iter().filter(|step| step.is_none()).count();
-        let mut plan = Self { steps: steps.into_iter().flatten().collect(), unchanged };
+        let mut plan = Self {
+            steps: steps.into_iter().flatten().collect(),
+            unchanged,
+            references: references.into_iter().flatten().collect(),
+        };
         for project in prune {
             let deletions = deletions(document, caller, project).await;
             plan.steps.extend(deletions.map_err(|failure| (format!("projects/{project}"), failure))?);
