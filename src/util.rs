@@ -1,5 +1,6 @@
 //! Plumbing that knows nothing of Pub/Sub. Every layer may import it.
 
+pub(crate) mod lenient_base64;
 pub(crate) mod platform;
 pub(crate) mod retry;
 pub(crate) mod stderr;

@@ -3,9 +3,9 @@
 //! The SDK's metric exporter only accepts what the SDK has aggregated itself, and it has no observable histogram. Using it would
 //! mean recording every request twice, once for `/metrics` and once for OTLP.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use http::{Request, header, uri::PathAndQuery};
+use http::{Request, uri::PathAndQuery};
 use opentelemetry_http::HttpClient;
 use opentelemetry_proto::tonic::{
     collector::metrics::v1::ExportMetricsServiceRequest,
@@ -18,12 +18,13 @@ use tonic_prost::ProstCodec;
 use tonic_types::StatusExt;
 
 use super::{Collector, Signal, scope};
-use crate::model::text::with_causes;
+use crate::{
+    model::text::with_causes,
+    util::retry::{MAX_RETRY_AFTER, retry_after},
+};
 
 /// Data points per request. Collectors accept 4 MiB by default, and a point takes up to 512 bytes.
 const MAX_POINTS: usize = 4000;
-/// The longest delay that a collector can ask for.
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
 
 /// A failed export.
 pub(crate) struct Failed {
@@ -53,7 +54,7 @@ impl Collector {
         let Some(channel) = self.channel() else {
             let response = self.send_bytes(Request::new(message.encode_to_vec().into())).await;
             let response = response.map_err(|error| failed(error.to_string(), true, None))?;
-            let delay = response.headers().get(header::RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
+            let delay = retry_after(response.headers());
             return match response.status().as_u16() {
                 200..=299 => Ok(()),
                 status => Err(failed(format!("HTTP status {status}"), matches!(status, 429 | 502..=504), delay)),
@@ -74,11 +75,6 @@ impl Collector {
         self.note_response(response.into_inner());
         Ok(())
     }
-}
-
-fn retry_after(value: &str) -> Option<Duration> {
-    let date = || httpdate::parse_http_date(value).ok()?.duration_since(SystemTime::now()).ok();
-    value.parse().ok().map(Duration::from_secs).or_else(date)
 }
 
 /// Groups metrics into requests of bounded size. OTLP allows the points of one metric to be split across requests.
@@ -130,8 +126,9 @@ mod tests {
 
     #[test]
     fn retry_after_is_seconds_or_a_date() {
+        let retry_after = |value: &str| retry_after(&[(http::header::RETRY_AFTER, value.parse().unwrap())].into_iter().collect());
         assert_eq!((retry_after("7"), retry_after("soon")), (Some(Duration::from_secs(7)), None));
-        let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(300));
+        let date = httpdate::fmt_http_date(std::time::SystemTime::now() + Duration::from_secs(300));
         assert!((200..=300).contains(&retry_after(&date).unwrap().as_secs()));
     }
 }

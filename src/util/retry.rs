@@ -1,9 +1,27 @@
 //! Exponential backoff with jitter, and rate-limited warnings, for every loop that retries.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use http::{HeaderMap, header};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+
+/// The longest delay that a server can ask for. It is also the longest backoff of a retry policy.
+pub(crate) const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
+
+/// How long a server wants no requests, by its `Retry-After` header (RFC 9110, section 10.2.3).
+pub(crate) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    // Some rate limiters send fractions of a second.
+    let seconds = text(header::RETRY_AFTER)?.parse().ok().filter(|seconds: &f64| seconds.is_finite()).or_else(|| {
+        // The server's clock may differ from this one.
+        let now = date(header::DATE).unwrap_or_else(SystemTime::now);
+        Some(date(header::RETRY_AFTER)?.duration_since(now).ok()?.as_secs_f64())
+    })?;
+
+    (seconds > 0.0).then(|| Duration::from_secs_f64(seconds.min(MAX_RETRY_AFTER.as_secs_f64())))
+}
 
 /// The delays between the attempts of one operation.
 ///

@@ -5,16 +5,11 @@
 
 use std::fmt::Write;
 
-use base64::{
-    Engine,
-    alphabet::{self, Alphabet},
-    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
-};
 use bytes::Bytes;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage, Value};
 use serde_json::{Map, Value as Json};
 
-use crate::{api::proto::rpc::bad_request::FieldViolation, model::text::clipped};
+use crate::{api::proto::rpc::bad_request::FieldViolation, model::text::clipped, util::lenient_base64};
 
 /// Faults listed in one answer. More would not help, and a long bad list must not make a long answer.
 const MAX_VIOLATIONS: usize = 20;
@@ -333,21 +328,11 @@ fn float(json: &Json) -> Option<f64> {
     }
 }
 
-const fn lenient(alphabet: &Alphabet) -> GeneralPurpose {
-    let config = GeneralPurposeConfig::new()
-        .with_decode_padding_mode(DecodePaddingMode::Indifferent)
-        .with_decode_allow_trailing_bits(true);
-    GeneralPurpose::new(alphabet, config)
-}
-
 /// Base64 of either alphabet, padded or not. White space is skipped: some encoders break lines.
 fn decode_base64(text: &str) -> Option<Bytes> {
-    const STANDARD: GeneralPurpose = lenient(&alphabet::STANDARD);
-    const URL_SAFE: GeneralPurpose = lenient(&alphabet::URL_SAFE);
-    let decode = |text: &[u8]| STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).ok();
-    let bytes = decode(text.as_bytes()).or_else(|| {
+    let bytes = lenient_base64::decode(text.as_bytes()).or_else(|| {
         let packed: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
-        (packed.len() != text.len()).then(|| decode(&packed)).flatten()
+        (packed.len() != text.len()).then(|| lenient_base64::decode(&packed)).flatten()
     });
     bytes.map(Bytes::from)
 }

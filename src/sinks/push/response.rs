@@ -1,33 +1,21 @@
 //! What push does with a response, apart from judging its status.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use http::{Response, StatusCode, header};
+use http::{Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 
-/// The same as the longest backoff of a retry policy.
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
+use crate::util::retry;
+
 /// A body that is longer or slower than this costs more than a new connection.
 const MAX_BODY_BYTES: usize = 256 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long an overloaded endpoint wants no requests (RFC 9110, section 10.2.3).
+/// How long an overloaded endpoint wants no requests.
 pub fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
-    if !matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
-        return None;
-    }
-
-    let text = |name| response.headers().get(name)?.to_str().ok();
-    let date = |name| httpdate::parse_http_date(text(name)?).ok();
-    // Some rate limiters send fractions of a second.
-    let seconds = text(header::RETRY_AFTER)?.parse().ok().filter(|seconds: &f64| seconds.is_finite()).or_else(|| {
-        // The endpoint's clock may differ from this one.
-        let now = date(header::DATE).unwrap_or_else(SystemTime::now);
-        Some(date(header::RETRY_AFTER)?.duration_since(now).ok()?.as_secs_f64())
-    })?;
-
-    (seconds > 0.0).then(|| Duration::from_secs_f64(seconds.min(MAX_RETRY_AFTER.as_secs_f64())))
+    let is_overloaded = matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+    if is_overloaded { retry::retry_after(response.headers()) } else { None }
 }
 
 /// Reads and discards the body. Dropping it unread would close an HTTP/1.1 connection.

@@ -8,15 +8,10 @@ mod time;
 
 use std::{collections::HashSet, fmt};
 
-use base64::{
-    Engine,
-    alphabet::{STANDARD, URL_SAFE},
-    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
-};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 
 use super::{Cardinality, Kind, Message, MessageId, Schema, WellKnown};
-use crate::model::text::clipped;
+use crate::{model::text::clipped, util::lenient_base64};
 
 /// The JSON parser has the same limit, but starts over inside each `Any`.
 const MAX_DEPTH: usize = 128;
@@ -100,7 +95,7 @@ impl<'s> Slot<'s> {
     fn takes_text(&self, text: &str) -> bool {
         match self.kind {
             Kind::String { .. } => true,
-            Kind::Bytes => is_base64(text),
+            Kind::Bytes => lenient_base64::decode(text.as_bytes()).is_some(),
             Kind::Enum(id) if self.schema.enumeration(id).values.contains_key(text) => true,
             Kind::Double | Kind::Float if matches!(text, "NaN" | "Infinity" | "-Infinity") => true,
             Kind::Bool => false,
@@ -289,14 +284,6 @@ impl Number {
             Self::Real(value) => value,
         }
     }
-}
-
-/// Both alphabets, padded or not.
-fn is_base64(text: &str) -> bool {
-    let config = GeneralPurposeConfig::new()
-        .with_decode_padding_mode(DecodePaddingMode::Indifferent)
-        .with_decode_allow_trailing_bits(true);
-    [&STANDARD, &URL_SAFE].into_iter().any(|alphabet| GeneralPurpose::new(alphabet, config).decode(text).is_ok())
 }
 
 /// A key of a message's object; read as the field's index.
