@@ -15,9 +15,10 @@ use super::{
     http::response::Failure,
 };
 use crate::{
-    audit::summary::{Summary, parse_time, time_of},
+    audit::summary::{Summary, time_of},
     connector::{Connector, peek::MAX_FOUND},
     model::{access::Permission, text::clipped},
+    util::rfc3339,
 };
 
 const DEFAULT_LIMIT: usize = 50;
@@ -156,7 +157,7 @@ fn time(parameter: &str, text: &str) -> Result<Option<SystemTime>, Failure> {
         return Ok(None);
     }
 
-    let time = ["", "Z", ":00Z", "T00:00:00Z"].into_iter().find_map(|rest| parse_time(&format!("{text}{rest}")));
+    let time = ["", "Z", ":00Z", "T00:00:00Z"].into_iter().find_map(|rest| rfc3339::parse(&format!("{text}{rest}")));
     let invalid = || Failure::bad(format!("{parameter} must be a time such as 2026-01-31T12:00:00Z, not {:?}.", clipped(text)));
     time.map(Some).ok_or_else(invalid)
 }

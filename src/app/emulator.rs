@@ -3,10 +3,7 @@
 pub(super) mod faults;
 pub(super) mod inject;
 
-use std::{
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
@@ -24,8 +21,15 @@ use tokio_util::sync::CancellationToken;
 use self::faults::{Faults, Rule};
 use super::{preload, services};
 use crate::{
-    api::grpc::Gate, connector::Connector, model::text::clipped, server::dispatch::Services, settings::Config,
-    util::text_file::scalar,
+    api::grpc::Gate,
+    connector::Connector,
+    model::text::clipped,
+    server::dispatch::Services,
+    settings::Config,
+    util::{
+        rfc3339::{self, Digits},
+        text_file::scalar,
+    },
 };
 
 const MAX_BODY_BYTES: usize = 16 * 1024;
@@ -111,8 +115,8 @@ async fn shut_down(State(emulator): State<Arc<Emulator>>) -> &'static str {
 }
 
 async fn read_clock(State(emulator): State<Arc<Emulator>>) -> Json<Value> {
-    let now = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(emulator.connector.engine().now_ms()));
-    Json(json!({ "now": now.to_string(), "offset": format!("{}s", emulator.connector.clock_offset().as_secs_f64()) }))
+    let now = rfc3339::format_ms(emulator.connector.engine().now_ms(), Digits::Millis);
+    Json(json!({ "now": now, "offset": format!("{}s", emulator.connector.clock_offset().as_secs_f64()) }))
 }
 
 #[derive(Deserialize)]

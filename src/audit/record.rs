@@ -1,16 +1,19 @@
 //! An audit record, as a log line and as Google's `LogEntry`.
 
-use std::{collections::BTreeSet, net::IpAddr, time::SystemTime};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use serde_json::{Value, json};
 use tonic::Code;
 
 use super::{METHOD, TARGET, method};
-use crate::model::{
-    access::{Binding, Permission},
-    names::is_project_id,
-    status::CODES,
-    text::clipped,
+use crate::{
+    model::{
+        access::{Binding, Permission},
+        names::is_project_id,
+        status::CODES,
+        text::clipped,
+    },
+    util::rfc3339::{self, Digits},
 };
 
 /// Longer than any valid resource name.
@@ -218,7 +221,7 @@ impl Record {
         };
 
         let log = if caller.starts_with("system:") { "system_event" } else { "activity" };
-        let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+        let time = rfc3339::now(Digits::Micros);
         let is_ok = self.status == Code::Ok;
         let mut entry = json!({
             "insertId": format!("{:016x}", rand::random::<u64>()),

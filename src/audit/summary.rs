@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 
 use super::method;
+use crate::util::rfc3339;
 
 /// A client purges by seeking to its own clock's time, which is at most about this long before the record's.
 const PURGE_WINDOW: Duration = Duration::from_secs(5);
@@ -69,16 +70,11 @@ impl Summary {
 }
 
 pub(crate) fn time_of(entry: &Value) -> Option<SystemTime> {
-    parse_time(entry["timestamp"].as_str()?)
-}
-
-/// Reads RFC 3339.
-pub(crate) fn parse_time(text: &str) -> Option<SystemTime> {
-    chrono::DateTime::parse_from_rfc3339(text).ok().map(SystemTime::from)
+    rfc3339::parse(entry["timestamp"].as_str()?)
 }
 
 fn seeks_to_the_present(entry: &Value) -> bool {
     let payload = &entry["protoPayload"];
-    let target = payload["metadata"]["changedFields"][0].as_str().and_then(|field| parse_time(field.strip_prefix("time=")?));
+    let target = payload["metadata"]["changedFields"][0].as_str().and_then(|field| rfc3339::parse(field.strip_prefix("time=")?));
     payload["methodName"] == method::SEEK && target.zip(time_of(entry)).is_some_and(|(target, at)| target + PURGE_WINDOW >= at)
 }

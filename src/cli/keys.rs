@@ -93,8 +93,7 @@ fn import_keys(arguments: &Import, path: &Path, config: &Config) -> Result<Strin
 
 /// The times are in seconds since the epoch.
 pub(super) fn describe_times(created: u64, expires: Option<u64>) -> String {
-    let time =
-        |seconds: u64| jiff::Timestamp::from_second(seconds.cast_signed()).map_or(seconds.to_string(), |time| time.to_string());
+    let time = |seconds: u64| crate::model::text::format_time(seconds.saturating_mul(1000));
     let verb = if expires.is_some_and(|end| end <= jwt::now()) { "expired" } else { "expires" };
     format!("created {} {verb} {}", time(created), expires.map_or("never".into(), time))
 }

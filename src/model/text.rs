@@ -1,9 +1,8 @@
 //! Texts of callers inside our own.
 
-use std::{
-    borrow::Cow,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::borrow::Cow;
+
+use crate::util::rfc3339::{self, Digits};
 
 /// Bytes of a caller's text that an error repeats: any legal name of common length, and any ack id. An error travels twice in
 /// the trailers of its call, percent-encoded and in base64, and clients read 8 KiB of them unless they are told otherwise.
@@ -25,9 +24,7 @@ pub(crate) fn count(number: u64, noun: &str) -> String {
 
 /// RFC 3339, in whole seconds. That format ends with the year 9999, which stands for any later time.
 pub(crate) fn format_time(ms: u64) -> String {
-    const LAST_SECOND: u64 = 253_402_300_799;
-
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs((ms / 1000).min(LAST_SECOND))).to_string()
+    rfc3339::format_ms(ms, Digits::Secs)
 }
 
 /// An error's message followed by those of its sources.

@@ -1,7 +1,5 @@
 //! The JSON form of a message.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use base64::{Engine, engine::general_purpose::STANDARD};
 
 use super::{
@@ -12,10 +10,11 @@ use crate::{
     broker::DeliveryState,
     connector::{operations::backlog::Schedule, peek::PeekedMessage},
     model::EncodedMessage,
+    util::rfc3339::{self, Digits},
 };
 
 fn timestamp(ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+    rfc3339::format_ms(ms, Digits::Millis)
 }
 
 pub(super) async fn published(viewer: &Viewer, id: &str, publish_time_ms: u64, message: &EncodedMessage) -> Message {

@@ -9,7 +9,6 @@ use std::{
     io::{self, Write},
     num::NonZeroUsize,
     path::{Path, PathBuf},
-    time::SystemTime,
 };
 
 use tokio_util::sync::CancellationToken;
@@ -19,6 +18,7 @@ use super::{
     output::{self, Output},
     s3::{Location, Upload},
 };
+use crate::util::rfc3339::{self, Digits};
 
 /// The name of a dated archive; each 0 stands for a digit.
 const DATED: &str = "landline-00000000T000000Z.backup";
@@ -53,7 +53,7 @@ fn tagged_by(name: &str) -> Option<&str> {
 
 impl Destination {
     pub fn new(options: &Backup, interrupted: CancellationToken) -> io::Result<Self> {
-        let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
+        let time = rfc3339::now(Digits::Secs).replace(['-', ':'], "");
         let suffix = if options.recipient.is_empty() { "" } else { ENCRYPTED_SUFFIX };
         let name = options.out_dir.is_some().then(|| format!("landline-{time}.backup{suffix}"));
 

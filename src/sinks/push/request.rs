@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::{
     broker::Leased,
     model::{EncodedMessage, PushWrapper, Subscription, trigger},
+    util::rfc3339::{Digits, format_ms},
 };
 
 /// Attributes that become headers: bounds of the unwrapped form.
@@ -137,8 +138,7 @@ fn metadata_headers(headers: &mut HeaderMap, subscription: &Subscription, messag
 
 /// `2021-02-26T19:13:55.749Z`.
 fn rfc3339(ms: u64) -> String {
-    let time = prost_types::Timestamp { seconds: (ms / 1000) as i64, nanos: (ms % 1000 * 1_000_000) as i32 };
-    time.to_string()
+    format_ms(ms, Digits::AutoSi)
 }
 
 #[cfg(test)]

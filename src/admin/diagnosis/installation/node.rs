@@ -88,8 +88,8 @@ fn files() -> impl Iterator<Item = NodeFinding> {
     })
 }
 
-fn date(time: SystemTime) -> impl std::fmt::Display {
-    humantime::format_rfc3339_seconds(time)
+fn date(time: SystemTime) -> String {
+    crate::model::text::format_time(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
 }
 
 fn certificates(admin: &Admin) -> Vec<NodeFinding> {

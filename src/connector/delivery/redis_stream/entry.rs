@@ -1,9 +1,6 @@
 //! Converts between messages and the fields of stream entries.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    time::{Duration, UNIX_EPOCH},
-};
+use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 
@@ -11,6 +8,7 @@ use crate::{
     broker::engine::streams::{Entry, Fields},
     connector::ConnectorError,
     model::{EncodedMessage, text::clipped},
+    util::rfc3339::{self, Digits},
 };
 
 /// More than the largest valid attributes need, even if every character is escaped.
@@ -26,13 +24,12 @@ pub(super) fn from_message(stored: &Bytes) -> Result<Fields, ConnectorError> {
     let (id, published_ms) = EncodedMessage::sealed(stored).ok_or_else(unreadable)?;
     let message = EncodedMessage::scan_system(stored.clone()).map_err(|_| unreadable())?;
     let attributes: BTreeMap<_, _> = message.attributes().collect();
-    let published = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(published_ms));
     Ok(vec![
         field("data", message.data()),
         field("attributes", serde_json::to_vec(&attributes).map_err(|_| unreadable())?),
         field("ordering_key", message.ordering_key()),
         field("message_id", id),
-        field("publish_time", published.to_string()),
+        field("publish_time", rfc3339::format_ms(published_ms, Digits::Millis)),
     ])
 }
 

@@ -7,7 +7,6 @@ use std::{
 };
 
 use async_trait::async_trait;
-use chrono::DateTime;
 use object_store::{
     CredentialProvider,
     aws::AwsCredential,
@@ -19,7 +18,7 @@ use tokio::sync::Mutex;
 use super::http::{Failure, Http, element, failure, fault};
 use crate::{
     model::export::{Fault, FaultKind},
-    util::text_file,
+    util::{rfc3339, text_file},
 };
 
 /// The least that STS grants, and so the longest that credentials are used if the two clocks disagree.
@@ -114,7 +113,7 @@ impl Credentials {
 /// The credentials in a response of STS, and their lifetime.
 fn session_in(xml: &str) -> Option<(AwsCredential, Duration)> {
     let text = |name| element(xml, name).filter(|text| text.bytes().all(|byte| byte.is_ascii_graphic())).map(String::from);
-    let expires_at = std::time::SystemTime::from(DateTime::parse_from_rfc3339(&text("Expiration")?).ok()?);
+    let expires_at = rfc3339::parse(&text("Expiration")?)?;
     let lifetime = expires_at.duration_since(std::time::SystemTime::now()).unwrap_or_default().min(SHORTEST_SESSION);
     Some((
         AwsCredential { key_id: text("AccessKeyId")?, secret_key: text("SecretAccessKey")?, token: Some(text("SessionToken")?) },
