@@ -272,6 +272,11 @@ mod tests {
     }
 
     #[test]
+    fn an_omitted_value_is_on_the_line_of_its_key() {
+        assert_eq!(Node::read("a: 1\nb:\n\n# c\nd: 1").unwrap().find("b"), Place { line: 2, column: 1 });
+    }
+
+    #[test]
     fn a_no_break_space_is_text_within_a_value() {
         assert_eq!(Node::read("a: 1\u{a0}kg\nb: 'c:\u{a0}d'").unwrap().value(), json!({"a": "1\u{a0}kg", "b": "c:\u{a0}d"}));
     }

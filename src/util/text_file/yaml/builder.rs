@@ -75,6 +75,9 @@ impl Builder {
                 if style == TScalarStyle::Plain && has_misplaced_space(&text, is_key) {
                     return Err((place, format!("the line {NO_BREAK_SPACE_ADVICE}")));
                 }
+                // The parser places an omitted value at whatever follows it, which can be many lines below.
+                let key = self.open.last().and_then(|open| open.key.as_ref());
+                let place = key.filter(|_| style == TScalarStyle::Plain && text.is_empty()).map_or(place, |(_, place)| *place);
                 // Quotes, or a tag such as !!str, make a string of anything.
                 let value = if style == TScalarStyle::Plain && tag.is_none() { scalar(&text) } else { text.as_str().into() };
                 let node = Node { place, content: Content::Scalar { value, text } };
