@@ -9,7 +9,7 @@ use std::{
 use tokio::{net::TcpListener, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::{Error, start::Core};
+use super::start::Core;
 use crate::{
     server::{connection::Server, dispatch::Dispatch, listen, workers::Workers},
     settings::Config,
