@@ -9,6 +9,7 @@
 //! | `Operations` | Peek, tail and redrive |
 //! | `Delivery` | Leases, acks, seeks and dead letters |
 //! | `Publisher` | Checks and stores messages |
+//! | `Expiry` | Deletes idle subscriptions, and expired snapshots and messages |
 //! | `Resources` | Topics, subscriptions, snapshots, schemas and policies, and their cache |
 //! | `Transforms` | Runs message transforms |
 //! | `Peers` | Queries the other nodes |
@@ -18,8 +19,8 @@
 use std::sync::Arc;
 
 use self::{
-    delivery::Delivery, diagnosis::Diagnostics, monitor::Monitor, observer::Observer, operations::Operations, peers::Peers,
-    publish::Publisher, resources::Resources, secret::Keyring, supervisor::Supervisor, transforms::Transforms,
+    delivery::Delivery, diagnosis::Diagnostics, expiry::Expiry, monitor::Monitor, observer::Observer, operations::Operations,
+    peers::Peers, publish::Publisher, resources::Resources, secret::Keyring, supervisor::Supervisor, transforms::Transforms,
 };
 use crate::{audit::AuditLog, broker::Engine, budget::Pools, telemetry::Tracer};
 
@@ -33,6 +34,7 @@ pub(crate) mod diagnosis;
 pub mod draft;
 mod emulation;
 pub(crate) mod error;
+pub(crate) mod expiry;
 mod facade;
 mod memory;
 pub(crate) mod monitor;
@@ -91,6 +93,7 @@ pub struct Connector {
     pub(crate) observer: Arc<Observer>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) resources: Arc<Resources>,
+    pub(crate) expiry: Arc<Expiry>,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) delivery: Arc<Delivery>,
     pub(crate) operations: Arc<Operations>,
@@ -115,7 +118,8 @@ impl Connector {
         let peers = Arc::new(Peers::new(broker.clone(), options.clone(), observer.clone(), supervisor.membership.clone()));
         let transforms = Arc::new(Transforms::new(broker.clone(), options.clone(), pools.clone()));
         let resources =
-            Arc::new(Resources::new(broker.clone(), options.clone(), parts, keyring, transforms.clone(), peers.clone()));
+            Arc::new(Resources::new(broker.clone(), options.clone(), parts, keyring, transforms.clone(), observer.clone()));
+        let expiry = Arc::new(Expiry::new(resources.clone(), peers.clone()));
         let publisher = Arc::new(Publisher::new(resources.clone(), transforms.clone(), observer.clone()));
         let delivery = Arc::new(Delivery::new(
             resources.clone(),
@@ -128,8 +132,10 @@ impl Connector {
         let operations =
             Arc::new(Operations::new(resources.clone(), publisher.clone(), delivery.clone(), peers.clone(), observer.clone()));
         let diagnostics = Diagnostics::new(resources.clone(), operations.clone(), peers.clone());
-        let monitor = Arc::new(Monitor::new(resources.clone(), delivery.clone(), observer.clone(), peers.clone()));
+        let monitor =
+            Arc::new(Monitor::new(resources.clone(), expiry.clone(), delivery.clone(), observer.clone(), peers.clone()));
         resources.start(&supervisor);
+        expiry.start(&supervisor);
         publisher.start(&supervisor);
         delivery.start(&supervisor, peers.clone());
         Ok(Arc::new(Self {
@@ -139,6 +145,7 @@ impl Connector {
             observer,
             peers,
             resources,
+            expiry,
             publisher,
             delivery,
             operations,
@@ -151,7 +158,7 @@ impl Connector {
     /// this returns. The broker may be closed then. New streams are refused.
     pub async fn drain(&self) {
         self.supervisor.drain().await;
-        if let Err(error) = self.resources.record_clean_stop().await {
+        if let Err(error) = self.expiry.record_clean_stop().await {
             tracing::debug!(%error, "cannot record that the node has stopped cleanly");
         }
     }

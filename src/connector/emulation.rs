@@ -24,8 +24,8 @@ impl Connector {
         let is_set_back = offset < self.clock_offset();
 
         // Two rounds start the periods of the subscriptions that have just been used.
-        self.resources.remove_leftovers().await?;
-        self.resources.remove_leftovers().await?;
+        self.expiry.remove_leftovers().await?;
+        self.expiry.remove_leftovers().await?;
 
         self.monitor.record_pending_counts();
         controls.set_clock_offset(offset);
@@ -34,10 +34,10 @@ impl Connector {
         }
 
         self.delivery.clock_moved.send_replace(());
-        self.resources.remove_expired_snapshots().await?;
-        self.resources.remove_expired_messages(0).await?;
-        self.resources.remove_leftovers().await?;
-        self.resources.remove_idle_subscriptions().await
+        self.expiry.remove_expired_snapshots().await?;
+        self.expiry.remove_expired_messages(0).await?;
+        self.expiry.remove_leftovers().await?;
+        self.expiry.remove_idle_subscriptions().await
     }
 
     /// Deletes the resources of all projects.

@@ -29,8 +29,8 @@ use self::{
     reports::{Batch, Reports},
 };
 use super::{
-    ConnectorError, cluster::membership::Membership, delivery::Delivery, observer::Observer, peers::Peers, resources::Resources,
-    supervisor::Supervisor,
+    ConnectorError, cluster::membership::Membership, delivery::Delivery, expiry::Expiry, observer::Observer, peers::Peers,
+    resources::Resources, supervisor::Supervisor,
 };
 use crate::{broker::Engine, util::supervision::supervise};
 
@@ -44,6 +44,7 @@ const MAX_BATCH_INTERVALS: u64 = 60;
 pub(crate) struct Monitor {
     broker: Arc<dyn Engine>,
     resources: Arc<Resources>,
+    expiry: Arc<Expiry>,
     delivery: Arc<Delivery>,
     observer: Arc<Observer>,
     peers: Arc<Peers>,
@@ -58,7 +59,13 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    pub(super) fn new(resources: Arc<Resources>, delivery: Arc<Delivery>, observer: Arc<Observer>, peers: Arc<Peers>) -> Self {
+    pub(super) fn new(
+        resources: Arc<Resources>,
+        expiry: Arc<Expiry>,
+        delivery: Arc<Delivery>,
+        observer: Arc<Observer>,
+        peers: Arc<Peers>,
+    ) -> Self {
         let history: Arc<Mutex<History>> = Arc::default();
         let _ = peers.samples.set(history.clone());
 
@@ -66,6 +73,7 @@ impl Monitor {
             broker: resources.broker.clone(),
             inventory: Inventory::new(resources.clone(), delivery.clone()),
             resources,
+            expiry,
             delivery,
             observer,
             peers,

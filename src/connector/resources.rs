@@ -1,4 +1,4 @@
-//! Topics, subscriptions, snapshots, schemas and their policies: validation, storage, caching and expiration.
+//! Topics, subscriptions, snapshots, schemas and their policies: validation, storage and caching.
 
 pub(crate) mod archived;
 mod audit;
@@ -7,9 +7,9 @@ pub(crate) mod checkpoints;
 pub(super) mod dead_letter_topics;
 pub(crate) mod deduplication;
 pub(crate) mod exact_durations;
+mod expiry_labels;
+pub(super) mod expiry_requests;
 pub(crate) mod export_status;
-mod janitor;
-pub(crate) mod leftovers;
 mod lenient;
 pub(super) mod listing;
 mod mask;
@@ -26,6 +26,7 @@ mod survivors;
 pub(crate) mod topics;
 mod transforms;
 pub(crate) mod undo;
+mod uses;
 pub(crate) mod validate;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -34,12 +35,13 @@ use parking_lot::Mutex;
 
 use self::{
     catalog::{Catalog, SubscriptionEntry, TopicEntry},
+    expiry_requests::ExpiryRequests,
     policies::CustomRoles,
     subscriptions::export::Destinations,
 };
 use super::{
-    ConnectorConfig, ConnectorError, NodeParts, cluster::membership::Membership, observer::Observer, peers::Peers,
-    secret::Keyring, supervisor::Supervisor, transforms::Transforms,
+    ConnectorConfig, ConnectorError, NodeParts, observer::Observer, secret::Keyring, supervisor::Supervisor,
+    transforms::Transforms,
 };
 use crate::{
     audit::AuditLog,
@@ -63,12 +65,9 @@ pub(crate) struct Resources {
     pub keyring: Arc<Keyring>,
     pub(super) catalog: Arc<Catalog>,
     transforms: Arc<Transforms>,
-    peers: Arc<Peers>,
     observer: Arc<Observer>,
-    membership: Arc<Membership>,
     custom_roles: Mutex<CustomRoles>,
-    leftovers: tokio::sync::Mutex<leftovers::Rounds>,
-    expiry_requests: janitor::ExpiryRequests,
+    pub(super) expiry_requests: ExpiryRequests,
     space_requests: undo::SpaceRequests,
     undo_bytes: Mutex<BTreeMap<String, u64>>,
     audit_log: AuditLog,
@@ -82,7 +81,7 @@ impl Resources {
         parts: NodeParts,
         keyring: Arc<Keyring>,
         transforms: Arc<Transforms>,
-        peers: Arc<Peers>,
+        observer: Arc<Observer>,
     ) -> Self {
         Self {
             catalog: Arc::new(Catalog::new(broker.clone())),
@@ -92,10 +91,7 @@ impl Resources {
             tracer: parts.tracer,
             keyring,
             transforms,
-            observer: peers.observer.clone(),
-            membership: peers.membership.clone(),
-            peers,
-            leftovers: Default::default(),
+            observer,
             custom_roles: Mutex::new(CustomRoles::Defined(Default::default())),
             expiry_requests: Default::default(),
             space_requests: Default::default(),
@@ -105,17 +101,9 @@ impl Resources {
         }
     }
 
-    /// Starts following the broker's events and removing expired resources.
+    /// Starts following the broker's events.
     pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         supervisor.spawn_past_drain(catalog::follow(Arc::downgrade(&self.catalog), self.broker.events()));
-
-        let resources = Arc::downgrade(self);
-        let leadership = supervisor.membership.leadership.clone();
-        supervisor.spawn_service("cleanup", move || janitor::run(resources.clone(), leadership.clone()));
-
-        let resources = Arc::downgrade(self);
-        supervisor.spawn_service("leftovers", move || leftovers::run(resources.clone()));
-
         if self.broker.bulk().is_some() {
             let resources = Arc::downgrade(self);
             let leadership = supervisor.membership.leadership.clone();

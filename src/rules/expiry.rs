@@ -19,7 +19,7 @@ pub const STRANDED_MS: u64 = 30 * 60_000;
 
 /// What a topic's labels ask for. A topic's record has it only if a caller who may delete subscriptions has set them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Expiry {
+pub struct ExpiryRule {
     pub period_ms: u64,
     /// In lower case.
     pub prefix: String,
@@ -68,7 +68,7 @@ pub fn values(labels: &Labels) -> [Option<&str>; 2] {
     [EXPIRE_AFTER_LABEL, EXPIRE_PREFIX_LABEL].map(|label| labels.get(label).map(String::as_str))
 }
 
-impl Expiry {
+impl ExpiryRule {
     /// `None` if neither label is set.
     pub fn parse(labels: &Labels, since_ms: u64) -> Result<Option<Self>, String> {
         let (period, prefix) = match values(labels) {
@@ -135,14 +135,14 @@ mod tests {
             ([Some(""), Some("pod-")], "''"),
             ([Some("99999999999y"), Some("pod-")], "'99999999999y'"),
         ] {
-            let error = Expiry::parse(&labels(values), 0).unwrap_err();
+            let error = ExpiryRule::parse(&labels(values), 0).unwrap_err();
             assert!(error.contains(cause), "{error}");
         }
     }
 
     #[test]
     fn the_prefix_matches_in_any_case() {
-        let expiry = Expiry::parse(&labels([Some("1m"), Some("pod-")]), 0).unwrap().unwrap();
+        let expiry = ExpiryRule::parse(&labels([Some("1m"), Some("pod-")]), 0).unwrap().unwrap();
         assert_eq!(["pod-1", "POD-1", "pod-", "pod", "a-pod-1"].map(|id| expiry.matches(id)), [true, true, true, false, false]);
     }
 
@@ -157,7 +157,7 @@ mod tests {
             (1, 10, 21, 0, 20, 23),
             (1, 10, 21, 21, 20, 22),
         ] {
-            let expiry = Expiry { period_ms: period * MINUTE, prefix: "p".into(), since_ms: since * MINUTE };
+            let expiry = ExpiryRule { period_ms: period * MINUTE, prefix: "p".into(), since_ms: since * MINUTE };
             let last = LastUse { used_ms: used * MINUTE, created_ms: created * MINUTE, ..LastUse::default() };
             let interruptions = Interruptions { disturbed_ms: disturbed * MINUTE, stranded_ms: 0 };
 
@@ -172,7 +172,7 @@ mod tests {
         for (period, used, created, expected) in
             [(1, 100, 5, 130), (1, 70, 5, 130), (1, 69, 5, 103), (60, 50, 5, 160), (1, 101, 101, 102)]
         {
-            let expiry = Expiry { period_ms: period * MINUTE, prefix: "p".into(), since_ms: 0 };
+            let expiry = ExpiryRule { period_ms: period * MINUTE, prefix: "p".into(), since_ms: 0 };
             let last = LastUse { used_ms: used * MINUTE, created_ms: created * MINUTE, ..LastUse::default() };
 
             assert_eq!(expiry.deadline_ms(last, interruptions), Some(expected * MINUTE), "{expiry:?} {last:?}");

@@ -13,7 +13,7 @@ use crate::{
         Admin,
         diagnosis::storage::{self, timestamp},
     },
-    connector::{diagnosis::topic, resources::leftovers::Forecast},
+    connector::{diagnosis::topic, expiry::leftovers::Forecast},
     model::TopicName,
 };
 
@@ -26,7 +26,7 @@ pub(super) async fn diagnosis(
 ) -> Result<Sorted<TopicDiagnosis>, ApiError> {
     let name = TopicName::new(&project, &id)?;
     let (stored, _) = connector.resources.read_stored_topic(&name).await?;
-    let forecast = connector.resources.forecast_expiry(&stored).await?;
+    let forecast = connector.expiry.forecast_expiry(&stored).await?;
 
     let mut findings = topic::findings(&stored);
     findings.extend(forecast.as_ref().and_then(|forecast| topic::suspended_expiry(&forecast.gaps)));

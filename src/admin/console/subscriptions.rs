@@ -91,7 +91,7 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
     let item = context.refreshed(vec![item]).await.pop().ok_or_else(Failure::nothing)?;
     let row = Row::new(&context, item, diagnosis.as_ref().map(|diagnosis| Arc::new(Status::of(diagnosis))));
     let by_labels =
-        connector.resources.expiry_period_ms(&name).await.map(|period_ms| {
+        connector.expiry.expiry_period_ms(&name).await.map(|period_ms| {
             ("Expires by its topic's labels", format!("after {} of inactivity", format::exact_duration(period_ms)))
         });
     let extended = (stored.extended_retention_ms > 0)

@@ -4,7 +4,7 @@ use super::{ERROR, Finding, WARNING, causes};
 use crate::{
     connector::resources::topics::StoredTopic,
     model::labels::{Holder, INCOMPLETE_LABEL},
-    rules::{expiry::Expiry, misspelled_labels},
+    rules::{expiry::ExpiryRule, misspelled_labels},
 };
 
 pub(crate) fn findings(stored: &StoredTopic) -> Vec<Finding> {
@@ -21,7 +21,7 @@ pub(crate) fn findings(stored: &StoredTopic) -> Vec<Finding> {
         cause: causes::EXPIRY_UNCHECKED,
         severity: WARNING,
         summary: "The topic's labels for expiry have no effect, because an earlier release stored them without a check.".into(),
-        evidence: Expiry::parse(labels, 0).err().map(|why| format!("They are invalid: {why}.")).into_iter().collect(),
+        evidence: ExpiryRule::parse(labels, 0).err().map(|why| format!("They are invalid: {why}.")).into_iter().collect(),
     });
 
     let warnings = misspelled_labels::warnings(Holder::Topic, labels.keys());

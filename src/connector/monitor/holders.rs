@@ -223,7 +223,7 @@ impl Monitor {
             return;
         }
 
-        let Ok(known) = self.resources.known_uses(uses.iter().map(|(incarnation, _)| *incarnation).collect()).await else {
+        let Ok(known) = self.expiry.known_uses(uses.iter().map(|(incarnation, _)| *incarnation).collect()).await else {
             return;
         };
         for (incarnation, last_use) in uses {

@@ -6,7 +6,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Resources;
 use crate::{
-    audit::{AuditLog, Record, method},
+    audit::{self, Actor, AuditLog, Record, method},
+    connector::ConnectorError,
     model::SubscriptionName,
     rules::controls::Controls,
 };
@@ -43,5 +44,19 @@ impl Resources {
             record.backlog = Some((stats.undelivered_messages, stats.backlog_bytes));
         }
         record
+    }
+
+    /// Deletes an expired resource, and records that unless another node was first.
+    pub(in crate::connector) async fn expire(
+        &self,
+        method: &'static str,
+        name: &str,
+        delete: impl Future<Output = Result<bool, ConnectorError>>,
+    ) -> Result<(), ConnectorError> {
+        let record = self.with_backlog(Record::new(Actor::system("expiration"), method, name)).await;
+        if audit::acting(&record, delete).await? {
+            self.audit_log.record(&record);
+        }
+        Ok(())
     }
 }

@@ -136,7 +136,7 @@ impl Resources {
         }
     }
 
-    pub(super) async fn remove_abandoned_checkpoints(&self) -> Result<(), ConnectorError> {
+    pub(in crate::connector) async fn remove_abandoned_checkpoints(&self) -> Result<(), ConnectorError> {
         for found in records::list(self.broker.as_ref(), RESTORES).await? {
             if record::decode::<Checkpoint>(&found)?.updated_ms + LIFETIME_MS < self.broker.cleanup_ms().await? {
                 records::delete(self.broker.as_ref(), &found.name, found.version).await;

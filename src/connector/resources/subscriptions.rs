@@ -204,7 +204,7 @@ impl Resources {
     }
 
     /// Administration counts as use: it puts off the expiration of an idle subscription.
-    pub(super) async fn touch(&self, subscription: &Subscription) {
+    pub(in crate::connector) async fn touch(&self, subscription: &Subscription) {
         self.record_use(subscription.incarnation);
 
         // A failure leaves the older time, which the next use corrects; it must not fail what the caller asked for.
@@ -406,7 +406,7 @@ impl Resources {
     }
 
     /// The same, unless `is_wanted` returns false at the last moment.
-    pub(super) async fn delete_at_if(
+    pub(in crate::connector) async fn delete_at_if(
         &self,
         subscription: &Subscription,
         version: u64,

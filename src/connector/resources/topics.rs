@@ -27,7 +27,7 @@ use crate::{
         resource::Labels,
         survivors::DELETED_TOPICS_TOKEN,
     },
-    rules::expiry::Expiry,
+    rules::expiry::ExpiryRule,
 };
 
 /// The fields of a topic that are checked and set one by one.
@@ -107,7 +107,7 @@ pub(crate) struct StoredTopic {
     pub exact_durations: ExactDurations,
     /// See [`expiry`](Self::expiry).
     #[serde(default, rename = "expiry", skip_serializing_if = "Option::is_none")]
-    pub checked_expiry: Option<Expiry>,
+    pub checked_expiry: Option<ExpiryRule>,
 }
 
 /// The change that writes a topic's record, if what it expects is there.

@@ -42,7 +42,7 @@ async fn a_pause_does_not_count_toward_expiration() {
     let name = rig.connector.create_subscription(draft).await.unwrap().subscription.name;
     let exists_after = async |days: u64| {
         rig.advance_ms(days * DAY_MS);
-        rig.connector.resources.remove_idle_subscriptions().await.unwrap();
+        rig.connector.expiry.remove_idle_subscriptions().await.unwrap();
         rig.broker.get(Kind::Subscription, name.as_str()).await.unwrap().is_some()
     };
     assert!(exists_after(40).await);
@@ -71,8 +71,8 @@ async fn a_subscription_does_not_expire_with_scheduled_messages_that_nothing_has
         .unwrap();
     for (days, is_kept) in [(0, true), (2, true), (5, true), (8, true), (8, false)] {
         rig.advance_ms(days * DAY_MS);
-        rig.connector.resources.remove_expired_messages(0).await.unwrap();
-        rig.connector.resources.remove_idle_subscriptions().await.unwrap();
+        rig.connector.expiry.remove_expired_messages(0).await.unwrap();
+        rig.connector.expiry.remove_idle_subscriptions().await.unwrap();
         let record = rig.broker.get(Kind::Subscription, name.as_str()).await.unwrap();
         assert_eq!(record.is_some(), is_kept, "after {days} more days");
     }

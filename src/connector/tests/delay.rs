@@ -157,7 +157,7 @@ impl Site {
     /// Moves the clock, and does the periodic work.
     async fn pass(&self, ms: u64) {
         self.clock.fetch_add(ms, Ordering::AcqRel);
-        self.node().resources.remove_expired_messages(0).await.unwrap();
+        self.node().expiry.remove_expired_messages(0).await.unwrap();
     }
 
     /// Returns numbers and ack IDs.

@@ -159,7 +159,7 @@ async fn an_expired_subscription_is_kept_until_the_deadline() {
     rig.publish(&["unread"]).await;
 
     rig.pass(Duration::from_secs(2 * 86_400));
-    rig.connector.resources.remove_idle_subscriptions().await.unwrap();
+    rig.connector.expiry.remove_idle_subscriptions().await.unwrap();
     let change = records(&rig).await.remove(0);
     assert_eq!(change.actor, "system:expiration");
     assert!(held_bytes(&rig, &change).await > 0);

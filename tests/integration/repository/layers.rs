@@ -36,6 +36,7 @@ const CONNECTOR_PARTS: &[(&str, &str)] = &[
     ("operations", "Operations"),
     ("delivery", "Delivery"),
     ("publish", "Publisher"),
+    ("expiry", "Expiry"),
     ("resources", "Resources"),
     ("transforms", "Transforms"),
     ("peers", "Peers"),

@@ -122,7 +122,7 @@ async fn what_release_0_9_has_written_is_aligned_by_a_pass_or_a_seek(site: &mut 
         (site.subscribe("stored").await, site.subscribe("rewritten").await, site.subscribe("sought").await);
     site.publish([timed(0, "", &[])]).await;
     for node in &site.nodes {
-        node.resources.remove_expired_messages(0).await.unwrap();
+        node.expiry.remove_expired_messages(0).await.unwrap();
     }
 
     site.write_as_release_0_9(&stored, false).await;

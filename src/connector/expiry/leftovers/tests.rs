@@ -6,6 +6,7 @@ use crate::{
     connector::{
         ConnectorConfig, ConnectorError,
         draft::{SubscriptionDraft, TopicDraft},
+        expiry::Expiry,
         record,
         resources::{Resources, topics::StoredTopic},
         rig::{Rig, ids},
@@ -62,6 +63,10 @@ impl Node {
         &self.0.connector.resources
     }
 
+    fn expiry(&self) -> &Expiry {
+        &self.0.connector.expiry
+    }
+
     /// Returns whether the caller was allowed to.
     async fn set_labels(&self, labels: Labels, may_delete: bool) -> Result<bool, ConnectorError> {
         let draft = TopicDraft { name: topic().to_string(), labels, ..TopicDraft::default() };
@@ -89,7 +94,7 @@ impl Node {
     async fn run_for(&self, seconds: u64) {
         for _ in 0..seconds / ROUND.as_secs() {
             self.pass(ROUND).await;
-            self.resources().remove_leftovers().await.unwrap();
+            self.expiry().remove_leftovers().await.unwrap();
         }
     }
 
@@ -218,9 +223,9 @@ async fn a_disturbance_gives_three_minutes_to_those_that_existed_before() {
 
         if is_frozen {
             node.pass(Duration::from_secs(3600)).await;
-            node.resources().remove_leftovers().await.unwrap();
+            node.expiry().remove_leftovers().await.unwrap();
         } else {
-            node.resources().membership.note_disturbance();
+            node.expiry().membership.note_disturbance();
         }
 
         node.run_for(10).await;
@@ -300,7 +305,7 @@ async fn the_forecast_is_the_time_of_the_deletion_and_is_no_use() {
     let name = node.subscribe("p1", "pod-1").await;
     node.run_for(60).await;
 
-    let forecast = node.resources().forecast_expiry(&node.stored_topic().await).await.unwrap().unwrap();
+    let forecast = node.expiry().forecast_expiry(&node.stored_topic().await).await.unwrap().unwrap();
     let [(listed, _, Some(deadline_ms))] = &forecast.subscriptions[..] else { panic!("it is not listed with a deadline") };
     assert_eq!(*listed, name);
 
@@ -332,7 +337,7 @@ async fn the_start_of_a_period_is_not_reported_as_use() {
     node.set_labels(expiring("5m"), true).await.unwrap();
     node.run_for(60).await;
 
-    let forecast = node.resources().forecast_expiry(&node.stored_topic().await).await.unwrap().unwrap();
+    let forecast = node.expiry().forecast_expiry(&node.stored_topic().await).await.unwrap().unwrap();
     assert!(forecast.subscriptions[0].1.used_ms <= labelled_ms - 600_000);
 }
 

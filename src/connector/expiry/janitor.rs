@@ -1,25 +1,25 @@
 //! Periodic cleaning: snapshots whose time has come, and subscriptions that nobody used for their time to live. Every node
 //! does it at startup, and after that only the leader. If two overlap, the record's version lets only one of them win.
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Weak, time::Duration};
 
-use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use tokio::{
-    sync::Notify,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
-use super::{Resources, catalog::queue_ref, subscriptions::export::Stored};
+use super::{Expiry, report};
 use crate::{
-    audit::{self, Actor, method},
+    audit::method,
     broker::{EngineError, Kind, Record, engine::pages::Pages},
-    connector::{ConnectorError, addressed, cluster::membership::Leadership, record},
-    model::{ExpirationPolicy, Snapshot, Subscription, SubscriptionName},
+    connector::{
+        ConnectorError, addressed,
+        export::Stored,
+        record,
+        resources::{
+            catalog::queue_ref,
+            expiry_requests::{PASS, search_interval},
+        },
+    },
+    model::{ExpirationPolicy, Snapshot, Subscription},
     rules::controls::Controls,
 };
 
@@ -27,134 +27,57 @@ use crate::{
 const PERIOD: Duration = Duration::from_secs(60);
 /// Rounds over the snapshots for one over the subscriptions, whose shortest time to live is a day and which take a broker
 /// call each.
-const ROUNDS: u32 = 15;
-const PASS: Duration = PERIOD.saturating_mul(ROUNDS);
-/// How often within its retention period a delayed subscription is searched for expired messages.
-const SEARCHES_PER_RETENTION: u64 = 16;
+const ROUNDS: u32 = (PASS.as_secs() / PERIOD.as_secs()) as u32;
 /// From the start to the first round, over everything: a server that is restarted often cleans as well.
 const FIRST: Duration = Duration::from_secs(2);
 /// Every resource name begins with it.
 const EVERYTHING: &str = "projects/";
 
-/// The searches for expired messages between two passes.
-#[derive(Default)]
-pub(super) struct ExpiryRequests {
-    /// The subscriptions to search at once, because this node has shortened their retention.
-    names: Mutex<HashSet<SubscriptionName>>,
-    /// Those with a period that is too short for the passes.
-    repeated: Mutex<HashMap<SubscriptionName, Repetition>>,
-    added: Arc<Notify>,
-    /// The incarnation, the record's version and the topic's period of each subscription that the last pass has aligned. The next
-    /// pass need not wake its queue.
-    aligned: Mutex<HashSet<(u64, u64, Option<u64>)>>,
-}
-
-struct Repetition {
-    next: Instant,
-    interval: Duration,
-    /// Each pass renews this, so only the leader continues.
-    until: Instant,
-}
-
-fn search_interval(period_ms: u64) -> Duration {
-    Duration::from_millis(period_ms / SEARCHES_PER_RETENTION)
-}
-
-impl ExpiryRequests {
-    pub fn add(&self, name: SubscriptionName) {
-        self.names.lock().insert(name);
-        self.added.notify_one();
-    }
-
-    pub fn repeat(&self, stored: &Stored) {
-        let name = &stored.subscription.name;
-        let shortest = stored.periods().into_iter().map(|(period_ms, _)| search_interval(period_ms)).min();
-        let mut repeated = self.repeated.lock();
-        let earlier = repeated.remove(name);
-        let Some(interval) = shortest.filter(|interval| *interval < PASS) else { return };
-
-        let now = Instant::now();
-        let next = earlier.map_or(now + interval, |earlier| earlier.next.min(now + interval));
-        repeated.insert(name.clone(), Repetition { next, interval, until: now + 2 * PASS });
-        self.added.notify_one();
-    }
-
-    /// The repeated searches whose time has come.
-    fn due(&self) -> Vec<SubscriptionName> {
-        let now = Instant::now();
-        let mut repeated = self.repeated.lock();
-        repeated.retain(|_, repetition| repetition.until > now);
-
-        repeated.iter().filter(|(_, repetition)| repetition.next <= now).map(|(name, _)| name.clone()).collect()
-    }
-
-    /// Searches take at most a tenth of the time, so that the other cleanup goes on.
-    fn reschedule(&self, searched: &[SubscriptionName], began: Instant) {
-        let mut repeated = self.repeated.lock();
-        for name in searched {
-            if let Some(repetition) = repeated.get_mut(name) {
-                repetition.next = began + repetition.interval.max(10 * began.elapsed());
-            }
-        }
-    }
-
-    fn next_due(&self, latest: Instant) -> Instant {
-        self.repeated.lock().values().map(|repetition| repetition.next).fold(latest, Instant::min)
-    }
-}
-
-async fn serve_requests_until(resources: &Weak<Resources>, until: Instant) {
+async fn serve_requests_until(expiry: &Weak<Expiry>, until: Instant) {
     while Instant::now() < until {
-        let Some(alive) = resources.upgrade() else { return };
+        let Some(alive) = expiry.upgrade() else { return };
         alive.serve_expiry_requests().await;
-        let added = alive.expiry_requests.added.clone();
-        let next = alive.expiry_requests.next_due(until);
+        let added = alive.resources.expiry_requests.added.clone();
+        let next = alive.resources.expiry_requests.next_due(until);
         drop(alive);
 
         let _ = timeout_at(next, added.notified()).await;
     }
 }
 
-/// Cleans until the resources are dropped.
+/// Cleans until the connector is dropped.
 #[tracing::instrument(name = "cleanup", skip_all)]
-pub(super) async fn run(resources: Weak<Resources>, leadership: Leadership) {
+pub(super) async fn run(expiry: Weak<Expiry>) {
     let mut has_skipped_pass = false;
     let mut departures = 0;
     for round in 0u32.. {
         let pause = if round == 0 { FIRST } else { PERIOD };
         // Nodes that were started together must not all come at the same moment.
-        serve_requests_until(&resources, Instant::now() + pause.mul_f64(rand::random_range(0.75..1.25))).await;
-        let Some(resources) = resources.upgrade() else { return };
-        resources.serve_expiry_requests().await;
+        serve_requests_until(&expiry, Instant::now() + pause.mul_f64(rand::random_range(0.75..1.25))).await;
+        let Some(expiry) = expiry.upgrade() else { return };
+        expiry.serve_expiry_requests().await;
 
         let is_pass_due = round.is_multiple_of(ROUNDS);
-        if round > 0 && !leadership.is_leader() {
+        if round > 0 && !expiry.membership.leadership.is_leader() {
             has_skipped_pass |= is_pass_due;
             continue;
         }
 
-        report(resources.remove_expired_snapshots().await);
+        report(expiry.remove_expired_snapshots().await);
         // The node that has left may have been interrupted in a change of a topic, or be of a release that misaligns queues.
-        let has_departure = std::mem::replace(&mut departures, resources.membership.departures()) < departures;
+        let has_departure = std::mem::replace(&mut departures, expiry.membership.departures()) < departures;
         if is_pass_due || has_skipped_pass || has_departure {
             // A new leader does not know what the previous one has done, so it searches everything.
             let pass = if std::mem::take(&mut has_skipped_pass) { 0 } else { round / ROUNDS };
-            report(resources.remove_expired_messages(pass).await);
+            report(expiry.remove_expired_messages(pass).await);
             // After a step of the clock, a subscription that is in use looks idle until its next request.
-            if !resources.membership.stranding.has_recent_step() || resources.options.emulator {
-                report(resources.remove_idle_subscriptions().await);
+            if !expiry.membership.stranding.has_recent_step() || expiry.options.emulator {
+                report(expiry.remove_idle_subscriptions().await);
             }
-            report(resources.remove_abandoned_checkpoints().await);
-            report(resources.remove_orphaned_policies().await);
-            report(addressed::remove_unused(resources.broker.as_ref()).await);
+            report(expiry.resources.remove_abandoned_checkpoints().await);
+            report(expiry.resources.remove_orphaned_policies().await);
+            report(addressed::remove_unused(expiry.broker.as_ref()).await);
         }
-    }
-}
-
-pub(super) fn report(outcome: Result<(), ConnectorError>) {
-    if let Err(error) = outcome {
-        let internal = error.internal().unwrap_or_default();
-        tracing::warn!("expired resources were not all removed: {error} {internal}");
     }
 }
 
@@ -164,7 +87,7 @@ fn readable<T: DeserializeOwned>(found: &Record) -> Option<T> {
     record::decode(found).map_err(report).ok()
 }
 
-impl Resources {
+impl Expiry {
     /// Removes the snapshots whose time has come.
     ///
     /// # Errors
@@ -176,8 +99,8 @@ impl Resources {
             let Some(snapshot) = readable::<Snapshot>(&found) else { continue };
             if snapshot.expire_time_ms <= self.broker.now_ms() && snapshot.expire_time_ms <= self.broker.cleanup_ms().await? {
                 tracing::info!("removing the expired snapshot {}", snapshot.name);
-                let delete = self.delete_snapshot_at(&snapshot, found.version);
-                outcome = outcome.and(self.expire(method::DELETE_SNAPSHOT, snapshot.name.as_str(), delete).await);
+                let delete = self.resources.delete_snapshot_at(&snapshot, found.version);
+                outcome = outcome.and(self.resources.expire(method::DELETE_SNAPSHOT, snapshot.name.as_str(), delete).await);
             }
         }
         outcome
@@ -185,36 +108,33 @@ impl Resources {
 
     /// A request that the broker could not serve stays for the next call.
     async fn serve_expiry_requests(&self) {
-        let names = std::mem::take(&mut *self.expiry_requests.names.lock());
-        for name in names {
-            match self.expire_messages(&name, |_| true).await {
+        let requests = &self.resources.expiry_requests;
+        for name in requests.take() {
+            match self.resources.expire_messages(&name, |_| true).await {
                 Err(ConnectorError::NotFound(_)) => {}
-                Err(ConnectorError::Unavailable(_) | ConnectorError::Contended) => {
-                    _ = self.expiry_requests.names.lock().insert(name)
-                }
+                Err(ConnectorError::Unavailable(_) | ConnectorError::Contended) => requests.postpone(name),
                 outcome => report(outcome),
             }
         }
 
         let began = Instant::now();
-        let due = self.expiry_requests.due();
+        let due = requests.due();
         for name in &due {
-            match self.expire_messages(name, |period_ms| search_interval(period_ms) < PASS).await {
-                Err(ConnectorError::NotFound(_)) => _ = self.expiry_requests.repeated.lock().remove(name),
+            match self.resources.expire_messages(name, |period_ms| search_interval(period_ms) < PASS).await {
+                Err(ConnectorError::NotFound(_)) => requests.stop_repeating(name),
                 outcome => report(outcome),
             }
         }
-        self.expiry_requests.reschedule(&due, began);
+        requests.reschedule(&due, began);
     }
 
     /// Aligns every subscription with its topic's retention period. Applies retention to those with delayed delivery whose turn it
     /// is in this pass; in pass 0, to all.
     pub(in crate::connector) async fn remove_expired_messages(&self, pass: u32) -> Result<(), ConnectorError> {
-        let pass_ms = PASS.as_millis() as u64;
         let mut outcome = Ok(());
         let mut delayed = Vec::new();
-        let topics = self.topic_retentions_ms().await?;
-        let was_aligned = std::mem::take(&mut *self.expiry_requests.aligned.lock());
+        let topics = self.resources.topic_retentions_ms().await?;
+        let was_aligned = std::mem::take(&mut *self.aligned.lock());
 
         let mut records = Pages::new(self.broker.as_ref(), Kind::Subscription, EVERYTHING);
         while let Some(found) = records.next_record().await? {
@@ -223,21 +143,23 @@ impl Resources {
             let topic_retention_ms = topics.get(topic_incarnation).copied();
 
             if stored.is_delayed() {
-                outcome = outcome.and(self.align_retention(name).await.map(drop));
+                outcome = outcome.and(self.resources.align_retention(name).await.map(drop));
                 delayed.push(name.clone());
             } else if stored.depends_on_topic(topic_retention_ms) {
                 let state = (*incarnation, found.version, topic_retention_ms);
-                let aligned = if was_aligned.contains(&state) { Ok(()) } else { self.align_retention(name).await.map(drop) };
-                self.expiry_requests.aligned.lock().extend(aligned.is_ok().then_some(state));
+                let aligned =
+                    if was_aligned.contains(&state) { Ok(()) } else { self.resources.align_retention(name).await.map(drop) };
+                self.aligned.lock().extend(aligned.is_ok().then_some(state));
                 outcome = outcome.and(aligned);
             }
         }
 
-        let is_in_turn = |period_ms: u64| u64::from(pass).is_multiple_of((period_ms / SEARCHES_PER_RETENTION / pass_ms).max(1));
+        let is_in_turn =
+            |period_ms| u128::from(pass).is_multiple_of((search_interval(period_ms).as_millis() / PASS.as_millis()).max(1));
         for name in delayed {
             self.serve_expiry_requests().await;
-            outcome = outcome.and(self.expire_messages(&name, is_in_turn).await);
-            outcome = outcome.and(self.survey_messages(&name).await);
+            outcome = outcome.and(self.resources.expire_messages(&name, is_in_turn).await);
+            outcome = outcome.and(self.resources.survey_messages(&name).await);
         }
         outcome
     }
@@ -273,21 +195,8 @@ impl Resources {
         }
 
         tracing::info!("removing the subscription {}, which expired after inactivity", subscription.name);
-        self.expire(method::DELETE_SUBSCRIPTION, subscription.name.as_str(), self.delete_at(subscription, version)).await
-    }
-
-    /// Deletes an expired resource, and records that unless another node was first.
-    pub(super) async fn expire(
-        &self,
-        method: &'static str,
-        name: &str,
-        delete: impl Future<Output = Result<bool, ConnectorError>>,
-    ) -> Result<(), ConnectorError> {
-        let record = self.with_backlog(audit::Record::new(Actor::system("expiration"), method, name)).await;
-        if audit::acting(&record, delete).await? {
-            self.audit_log().record(&record);
-        }
-        Ok(())
+        let delete = self.resources.delete_at(subscription, version);
+        self.resources.expire(method::DELETE_SUBSCRIPTION, subscription.name.as_str(), delete).await
     }
 
     /// `used_ms` is a time at which the subscription is already known to have been in use.
@@ -296,7 +205,7 @@ impl Resources {
         let controls = Controls::of(&subscription.labels);
         if controls.is_paused {
             // The pause is recorded as use, because earlier releases ignore the label and would delete the subscription.
-            self.touch(subscription).await;
+            self.resources.touch(subscription).await;
             return Ok(false);
         }
         // The emulator stores shorter times, which Google's emulator does not act on.
@@ -314,30 +223,6 @@ impl Resources {
         };
         Ok(is_expired(used_ms, now_ms) && is_expired(used_ms, self.broker.cleanup_ms().await?))
     }
-
-    /// The last use that the broker knows of, which is now while a message is leased. Delayed messages count as use too, if the
-    /// subscription `would_expire` otherwise.
-    pub(super) async fn stored_use_ms(
-        &self,
-        subscription: &Subscription,
-        would_expire: impl Fn(u64) -> bool,
-    ) -> Result<u64, EngineError> {
-        let queue = queue_ref(subscription);
-        let now_ms = self.broker.now_ms();
-        let stats = self.broker.stats(&queue).await?;
-
-        // A stream that waits is use, but leaves no trace in a store of this process alone: a crash would forget it.
-        let is_unrecorded = stats.last_active_ms >= now_ms && !self.broker.capabilities().persists_idle_sessions;
-        // A consumer that scales to zero does not connect while every message waits for its time. Unread messages may wait too.
-        let is_waiting = Controls::of(&subscription.labels).delay.is_some()
-            && stats.undelivered_messages > 0
-            && would_expire(stats.last_active_ms);
-        if is_unrecorded || is_waiting {
-            self.broker.touch(&queue).await?;
-        }
-
-        Ok(if is_waiting || stats.outstanding_messages > 0 { now_ms } else { stats.last_active_ms })
-    }
 }
 
 #[cfg(test)]
@@ -346,6 +231,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        audit,
         broker::engine::counting::Counting,
         connector::{Connector, Options, cluster::liveness::Function, rig::Rig},
     };
@@ -358,7 +244,7 @@ mod tests {
         rig.subscription("sub", |subscription| subscription.expiration_policy = policy).await;
 
         rig.pass(Duration::from_secs(2 * 86_400));
-        rig.connector.resources.remove_idle_subscriptions().await.unwrap();
+        rig.connector.expiry.remove_idle_subscriptions().await.unwrap();
 
         let entry = entries.try_recv().unwrap();
         for part in ["system:expiration", "DeleteSubscription", "subscriptions/sub", "backlogMessages"] {
@@ -378,9 +264,8 @@ mod tests {
         let connector = Connector::start(broker, Options::default(), Default::default()).await.unwrap();
         rig.pass(Duration::from_secs(2 * 86_400));
 
-        let resources = &connector.resources;
-        assert!(matches!(resources.remove_idle_subscriptions().await, Err(ConnectorError::Unavailable(_))));
-        assert!(matches!(resources.read_stored(&second).await, Err(ConnectorError::NotFound(_))));
+        assert!(matches!(connector.expiry.remove_idle_subscriptions().await, Err(ConnectorError::Unavailable(_))));
+        assert!(matches!(connector.resources.read_stored(&second).await, Err(ConnectorError::NotFound(_))));
     }
 
     #[tokio::test(start_paused = true)]
@@ -402,27 +287,6 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn repeated_searches_take_at_most_a_tenth_of_the_time() {
-        let requests = ExpiryRequests::default();
-        let name = SubscriptionName::new("shop", "reminders").unwrap();
-        let interval = Duration::from_secs(30);
-        let repetition = Repetition { next: Instant::now(), interval, until: Instant::now() + 2 * PASS };
-        requests.repeated.lock().insert(name, repetition);
-
-        for (search_seconds, cycle_seconds) in [(1, 30), (20, 200), (2, 30)] {
-            let began = Instant::now();
-            let due = requests.due();
-            assert_eq!(due.len(), 1);
-            tokio::time::advance(Duration::from_secs(search_seconds)).await;
-            requests.reschedule(&due, began);
-            assert!(requests.due().is_empty());
-
-            tokio::time::sleep_until(requests.next_due(began + PASS)).await;
-            assert_eq!(began.elapsed().as_secs(), cycle_seconds);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn only_the_leader_reads_the_subscriptions_after_startup() {
         let rig = Rig::new().await;
         rig.subscription("sub", |_| {}).await;
@@ -437,7 +301,7 @@ mod tests {
             calls.records.store(0, Relaxed);
             let membership = connector.supervisor.membership.clone();
             announcements.push(membership.join(Function::Pushing).await);
-            tokio::spawn(run(Arc::downgrade(&connector.resources), membership.leadership.clone()));
+            tokio::spawn(run(Arc::downgrade(&connector.expiry)));
             nodes.push((membership, calls, connector));
         }
         for index in [0, 1] {

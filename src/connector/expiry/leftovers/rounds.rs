@@ -29,13 +29,10 @@ use crate::{
         ConnectorError, SubscriptionEntry,
         catalog::pending_events,
         cluster::liveness::Instance,
+        expiry::{Expiry, report},
         observer::uses::Use,
         record,
-        resources::{
-            Resources,
-            janitor::report,
-            undo::{self, LEFTOVER_ACTOR},
-        },
+        resources::undo::{self, LEFTOVER_ACTOR},
     },
     rules::expiry::{Interruptions, LastUse},
 };
@@ -73,7 +70,7 @@ struct Check {
 
 /// What the leader keeps from one round to the next.
 #[derive(Default)]
-pub(in crate::connector::resources) struct Rounds {
+pub(in crate::connector::expiry) struct Rounds {
     /// `None` if the topics must be listed.
     events: Option<Receiver<Event>>,
     topics: HashMap<String, Arc<Labelled>>,
@@ -86,33 +83,33 @@ pub(in crate::connector::resources) struct Rounds {
 
 /// Lists the topics once, and then makes no call while none has the labels or changes.
 #[tracing::instrument(name = "leftovers", skip_all)]
-pub(in crate::connector::resources) async fn run(resources: Weak<Resources>) {
+pub(in crate::connector::expiry) async fn run(expiry: Weak<Expiry>) {
     let mut ticks = interval(ROUND);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     loop {
         let slept_at = Instant::now();
         ticks.tick().await;
-        let Some(resources) = resources.upgrade() else { return };
+        let Some(expiry) = expiry.upgrade() else { return };
 
-        resources.membership.stranding.watch_clock();
+        expiry.membership.stranding.watch_clock();
 
         // The node was frozen, which on the embedded broker is an outage. `MAX_GAP_MS` allows for slow rounds, so it misses a short one.
         if slept_at.elapsed() > 2 * ROUND {
-            resources.membership.note_disturbance();
+            expiry.membership.note_disturbance();
         }
 
-        match resources.remove_leftovers().await {
+        match expiry.remove_leftovers().await {
             Err(ConnectorError::Unavailable(cause)) => tracing::debug!(cause, "cannot check for leftover subscriptions"),
             outcome => report(outcome),
         }
     }
 }
 
-impl Resources {
+impl Expiry {
     /// Runs one round, if this node is the leader.
     pub(in crate::connector) async fn remove_leftovers(&self) -> Result<(), ConnectorError> {
-        let rounds = &mut *self.leftovers.lock().await;
+        let rounds = &mut *self.rounds.lock().await;
         if !self.membership.leadership.is_leader() {
             *rounds = Rounds::default();
             return Ok(());
@@ -152,7 +149,7 @@ impl Resources {
             return Ok(());
         }
 
-        let rounds = &mut *self.leftovers.lock().await;
+        let rounds = &mut *self.rounds.lock().await;
         rounds.follow_topics(self).await?;
         if rounds.topics.is_empty() { Ok(()) } else { self.membership.stranding.note_clean_stop().await }
     }
@@ -163,10 +160,10 @@ impl Resources {
             return Ok(());
         }
 
-        for record in self.list_undo_records().await? {
+        for record in self.resources.list_undo_records().await? {
             let undo::Stage::Restoring { target } = &record.change.stage else { continue };
             for check in checks.extract_if(.., |check| check.entry.subscription.name.as_str() == target) {
-                self.record_use(check.entry.queue.incarnation);
+                self.resources.record_use(check.entry.queue.incarnation);
             }
         }
         Ok(())
@@ -183,7 +180,7 @@ impl Resources {
             stored_ms => stored_ms?,
         };
         if stored_ms >= now_ms {
-            self.record_use(subscription.incarnation);
+            self.resources.record_use(subscription.incarnation);
             return Ok(Some((Stage::Active, now_ms)));
         }
         if *stage == Stage::Active {
@@ -193,15 +190,18 @@ impl Resources {
             return Ok(Some((Stage::Idle, stored_ms)));
         }
 
-        let delete = self.delete_at_if(subscription, entry.version, self.has_expired(check, nodes));
-        self.expire(method::DELETE_SUBSCRIPTION, subscription.name.as_str(), audit::acting_as(LEFTOVER_ACTOR, delete)).await?;
+        let delete = self.resources.delete_at_if(subscription, entry.version, self.has_expired(check, nodes));
+        self.resources
+            .expire(method::DELETE_SUBSCRIPTION, subscription.name.as_str(), audit::acting_as(LEFTOVER_ACTOR, delete))
+            .await?;
         Ok(None)
     }
 
     /// The last check, because keeping the backlog for an undo takes time. `nodes` have replied in this round.
     async fn has_expired(&self, Check { topic, entry, .. }: &Check, nodes: &BTreeSet<Instance>) -> Result<bool, ConnectorError> {
         let now_ms = self.broker.cleanup_ms().await?;
-        let current = self.catalog.read(Kind::Topic, topic.name.as_str()).await?.and_then(|(stored, _)| Labelled::of(&stored));
+        let current =
+            self.resources.catalog.read(Kind::Topic, topic.name.as_str()).await?.and_then(|(stored, _)| Labelled::of(&stored));
         let known = self.known_uses(vec![entry.queue.incarnation]).await?;
 
         let deadline_ms = topic.expiry.deadline_ms(known.of(entry.queue.incarnation), known.interruptions);
@@ -236,8 +236,8 @@ impl Watched {
 
 impl Rounds {
     /// After a failure, the next call lists the topics again.
-    async fn follow_topics(&mut self, resources: &Resources) -> Result<(), ConnectorError> {
-        let broker = resources.broker.as_ref();
+    async fn follow_topics(&mut self, expiry: &Expiry) -> Result<(), ConnectorError> {
+        let broker = expiry.broker.as_ref();
         let mut must_list = self.events.is_none();
         let mut events = self.events.take().unwrap_or_else(|| broker.events());
 
@@ -276,31 +276,31 @@ impl Rounds {
     }
 
     /// Returns the subscriptions to check, the longest unused first. There are none unless every node has replied.
-    async fn ask_nodes(&mut self, resources: &Resources) -> Result<Vec<Check>, ConnectorError> {
+    async fn ask_nodes(&mut self, expiry: &Expiry) -> Result<Vec<Check>, ConnectorError> {
         let mut candidates = Vec::new();
         for topic in self.topics.values() {
-            candidates.extend(resources.candidates(topic).await?.into_iter().map(|entry| (topic.clone(), entry)));
+            candidates.extend(expiry.candidates(topic).await?.into_iter().map(|entry| (topic.clone(), entry)));
         }
         if candidates.is_empty() {
             *self = Self { events: self.events.take(), topics: std::mem::take(&mut self.topics), ..Self::default() };
             return Ok(Vec::new());
         }
 
-        let known = resources.known_uses(candidates.iter().map(|(_, entry)| entry.queue.incarnation).collect()).await?;
-        let now_ms = resources.broker.now_ms();
+        let known = expiry.known_uses(candidates.iter().map(|(_, entry)| entry.queue.incarnation).collect()).await?;
+        let now_ms = expiry.broker.now_ms();
         if !known.gaps.is_empty() {
             tracing::debug!(gaps = ?known.gaps, "no subscription can expire by its topic's labels");
             return Ok(Vec::new());
         }
 
         // Tests move the emulator's clock in order to see subscriptions expire.
-        let has_gap = |completed_ms: u64| now_ms.abs_diff(completed_ms) > MAX_GAP_MS && !resources.options.emulator;
+        let has_gap = |completed_ms: u64| now_ms.abs_diff(completed_ms) > MAX_GAP_MS && !expiry.options.emulator;
         if self.completed_ms.replace(now_ms).is_some_and(has_gap) || !known.nodes.is_superset(&self.nodes) {
-            resources.membership.note_disturbance();
+            expiry.membership.note_disturbance();
         }
         self.nodes.clone_from(&known.nodes);
 
-        let disturbed_ms = known.interruptions.disturbed_ms.max(resources.membership.disturbed_ms());
+        let disturbed_ms = known.interruptions.disturbed_ms.max(expiry.membership.disturbed_ms());
         let interruptions = Interruptions { disturbed_ms, ..known.interruptions };
         if std::mem::replace(&mut self.disturbed_ms, disturbed_ms) < disturbed_ms && !self.watched.is_empty() {
             tracing::info!("the periods of expiry start again, because a node has started, stopped or lost the broker");
@@ -315,7 +315,7 @@ impl Rounds {
             // Its earlier use is unknown, or it has just stopped being exempt.
             let mut watched = earlier.remove(&incarnation).unwrap_or_else(|| {
                 last.doubt_ms = now_ms;
-                Watched { memory: resources.observer.uses.of(incarnation, now_ms), stage: Stage::Active, unused_since_ms: 0 }
+                Watched { memory: expiry.observer.uses.of(incarnation, now_ms), stage: Stage::Active, unused_since_ms: 0 }
             });
 
             let is_due = topic.expiry.deadline_ms(last, interruptions).is_some_and(|deadline_ms| deadline_ms <= now_ms);

@@ -5,7 +5,6 @@
 //! its clients need time to reconnect, so such a *disturbance* starts a new period. They need much longer if they are
 //! [*stranded*](crate::connector::cluster::stranding).
 
-mod labels;
 mod rounds;
 #[cfg(test)]
 mod tests;
@@ -16,12 +15,19 @@ use std::{
 };
 
 pub(super) use self::rounds::{Rounds, run};
-use super::{Resources, catalog::SubscriptionEntry, redis_stream, topics::StoredTopic};
+use super::Expiry;
 use crate::{
     broker::{EngineError, TopicRef},
-    connector::{ConnectorError, catalog::topic_ref, cluster::liveness::Instance, observer::uses::UseReport, peers::Query},
+    connector::{
+        ConnectorError, SubscriptionEntry,
+        catalog::topic_ref,
+        cluster::liveness::Instance,
+        observer::uses::UseReport,
+        peers::Query,
+        resources::{redis_stream, topics::StoredTopic},
+    },
     model::{ExpirationPolicy, Subscription, SubscriptionName, TopicName, labels::INCOMPLETE_LABEL},
-    rules::expiry::{Expiry, Interruptions, LastUse},
+    rules::expiry::{ExpiryRule, Interruptions, LastUse},
 };
 
 /// A topic whose labels are in effect.
@@ -29,7 +35,7 @@ use crate::{
 struct Labelled {
     name: TopicName,
     reference: TopicRef,
-    expiry: Expiry,
+    expiry: ExpiryRule,
 }
 
 impl Labelled {
@@ -63,7 +69,7 @@ impl KnownUses {
 
 /// What a topic's labels will do.
 pub(crate) struct Forecast {
-    pub expiry: Expiry,
+    pub expiry: ExpiryRule,
     /// Each with its last use, and its deadline unless it is open or there are gaps.
     pub subscriptions: Vec<(SubscriptionName, LastUse, Option<u64>)>,
     pub disturbed_ms: u64,
@@ -78,19 +84,7 @@ fn can_expire(entry: &SubscriptionEntry) -> bool {
     is_pulled && !entry.controls.is_paused && *expiration_policy != ExpirationPolicy::Never
 }
 
-impl Resources {
-    /// Notes a use that no session shows.
-    pub(crate) fn record_use(&self, incarnation: u64) {
-        let now_ms = self.broker.now_ms();
-        self.observer.uses.of(incarnation, now_ms).record(now_ms);
-    }
-
-    /// A subscription that is younger than the last disturbance has no client that must reconnect.
-    pub(super) fn record_creation(&self, incarnation: u64) {
-        let now_ms = self.broker.now_ms();
-        self.observer.uses.of(incarnation, now_ms).learn(LastUse { used_ms: now_ms, created_ms: now_ms, ..LastUse::default() });
-    }
-
+impl Expiry {
     pub(crate) async fn known_uses(&self, incarnations: Vec<u64>) -> Result<KnownUses, ConnectorError> {
         let (replies, nodes, vanished_ms) = self.peers.poll_live::<UseReport>(&Query::Uses(incarnations)).await?;
         self.membership.stranding.note_vanished(vanished_ms);
@@ -135,7 +129,7 @@ impl Resources {
                 continue;
             }
 
-            match self.subscription(&name).await {
+            match self.resources.subscription(&name).await {
                 Ok(entry) if entry.queue.incarnation == attached.incarnation && can_expire(&entry) => candidates.push(entry),
                 // An unreadable record is left to the operator.
                 Ok(_) | Err(ConnectorError::NotFound(_) | ConnectorError::Internal(_)) => {}
@@ -147,8 +141,8 @@ impl Resources {
 
     /// The period of its topic's labels, if they apply to a subscription.
     pub(crate) async fn expiry_period_ms(&self, name: &SubscriptionName) -> Option<u64> {
-        let entry = self.subscription(name).await.ok()?;
-        let (stored, _) = self.read_stored_topic(&entry.subscription.topic).await.ok()?;
+        let entry = self.resources.subscription(name).await.ok()?;
+        let (stored, _) = self.resources.read_stored_topic(&entry.subscription.topic).await.ok()?;
         let topic = Labelled::of(&stored).filter(|_| stored.topic.incarnation == entry.subscription.topic_incarnation)?;
 
         (topic.selects(name) && can_expire(&entry)).then_some(topic.expiry.period_ms)

@@ -3,12 +3,12 @@
 use crate::{
     connector::{ConnectorError, resources::topics::StoredTopic},
     model::resource::Labels,
-    rules::expiry::{self, Expiry},
+    rules::expiry::{self, ExpiryRule},
 };
 
 impl StoredTopic {
     /// What is in effect.
-    pub(crate) fn expiry(&self) -> Option<&Expiry> {
+    pub(crate) fn expiry(&self) -> Option<&ExpiryRule> {
         self.checked_expiry.as_ref().filter(|expiry| expiry.agrees_with(&self.topic.labels))
     }
 
@@ -25,7 +25,7 @@ impl StoredTopic {
         now_ms: u64,
     ) -> Result<bool, ConnectorError> {
         let labels = &self.topic.labels;
-        let parsed = Expiry::parse(labels, now_ms);
+        let parsed = ExpiryRule::parse(labels, now_ms);
 
         if expiry::values(labels) != expiry::values(before) {
             self.checked_expiry = parsed.map_err(|why| ConnectorError::argument("Invalid labels", why))?;
@@ -41,6 +41,6 @@ impl StoredTopic {
 
     /// Starts a new period for a topic that is being restored.
     pub(in crate::connector::resources) fn restart_expiry(&mut self, now_ms: u64) {
-        self.checked_expiry = self.expiry().map(|expiry| Expiry { since_ms: now_ms, ..expiry.clone() });
+        self.checked_expiry = self.expiry().map(|expiry| ExpiryRule { since_ms: now_ms, ..expiry.clone() });
     }
 }
