@@ -19,8 +19,18 @@
 use std::sync::Arc;
 
 use self::{
-    delivery::Delivery, diagnosis::Diagnostics, expiry::Expiry, monitor::Monitor, observer::Observer, operations::Operations,
-    peers::Peers, publish::Publisher, resources::Resources, secret::Keyring, supervisor::Supervisor, transforms::Transforms,
+    delivery::Delivery,
+    diagnosis::Diagnostics,
+    expiry::Expiry,
+    monitor::Monitor,
+    observer::Observer,
+    operations::Operations,
+    peers::Peers,
+    publish::Publisher,
+    resources::{Resources, undo},
+    secret::Keyring,
+    supervisor::Supervisor,
+    transforms::Transforms,
 };
 use crate::{audit::AuditLog, broker::Engine, budget::Pools, telemetry::Tracer};
 
@@ -93,6 +103,7 @@ pub struct Connector {
     pub(crate) observer: Arc<Observer>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) resources: Arc<Resources>,
+    pub(crate) undo_cleanup: Arc<undo::Cleanup>,
     pub(crate) expiry: Arc<Expiry>,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) delivery: Arc<Delivery>,
@@ -119,8 +130,9 @@ impl Connector {
         let transforms = Arc::new(Transforms::new(broker.clone(), options.clone(), pools.clone()));
         let resources =
             Arc::new(Resources::new(broker.clone(), options.clone(), parts, keyring, transforms.clone(), observer.clone()));
+        let undo_cleanup = Arc::new(undo::Cleanup::new(resources.clone()));
         let expiry = Arc::new(Expiry::new(resources.clone(), peers.clone()));
-        let publisher = Arc::new(Publisher::new(resources.clone(), transforms.clone(), observer.clone()));
+        let publisher = Arc::new(Publisher::new(resources.clone(), undo_cleanup.clone(), transforms.clone(), observer.clone()));
         let delivery = Arc::new(Delivery::new(
             resources.clone(),
             publisher.clone(),
@@ -136,6 +148,7 @@ impl Connector {
             Arc::new(Monitor::new(resources.clone(), expiry.clone(), delivery.clone(), observer.clone(), peers.clone()));
         resources.start(&supervisor);
         expiry.start(&supervisor);
+        undo_cleanup.start(&supervisor);
         publisher.start(&supervisor);
         delivery.start(&supervisor, peers.clone());
         Ok(Arc::new(Self {
@@ -145,6 +158,7 @@ impl Connector {
             observer,
             peers,
             resources,
+            undo_cleanup,
             expiry,
             publisher,
             delivery,

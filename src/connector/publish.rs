@@ -28,7 +28,7 @@ use super::{
     ConnectorConfig, ConnectorError, TopicEntry, addressed,
     memory::reserve,
     observer::Observer,
-    resources::{Resources, resolved::ResolvedTopic},
+    resources::{Resources, resolved::ResolvedTopic, undo},
     retry_budget::RetryBudget,
     supervisor::Supervisor,
     transforms::Transforms,
@@ -43,6 +43,7 @@ pub(crate) struct Publisher {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
     resources: Arc<Resources>,
+    undo_cleanup: Arc<undo::Cleanup>,
     transforms: Arc<Transforms>,
     observer: Arc<Observer>,
 }
@@ -62,8 +63,20 @@ struct Prepared {
 }
 
 impl Publisher {
-    pub(super) fn new(resources: Arc<Resources>, transforms: Arc<Transforms>, observer: Arc<Observer>) -> Self {
-        Self { broker: resources.broker.clone(), options: resources.options.clone(), resources, transforms, observer }
+    pub(super) fn new(
+        resources: Arc<Resources>,
+        undo_cleanup: Arc<undo::Cleanup>,
+        transforms: Arc<Transforms>,
+        observer: Arc<Observer>,
+    ) -> Self {
+        Self {
+            broker: resources.broker.clone(),
+            options: resources.options.clone(),
+            resources,
+            undo_cleanup,
+            transforms,
+            observer,
+        }
     }
 
     /// Starts publishing from the broker's outbox, if it has one.
@@ -250,7 +263,8 @@ impl Publisher {
                 }
                 // A restore or an undo must not evict what is kept for an undo.
                 Err(error @ EngineError::Full(_)) if recipients.is_none() => {
-                    if self.resources.wait_for_kept_space(&topic.reference, *full_since.get_or_insert_with(Instant::now)).await {
+                    if self.undo_cleanup.wait_for_kept_space(&topic.reference, *full_since.get_or_insert_with(Instant::now)).await
+                    {
                         continue;
                     }
                     return Err(error.into());

@@ -29,7 +29,7 @@ pub(crate) mod undo;
 mod uses;
 pub(crate) mod validate;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -68,8 +68,6 @@ pub(crate) struct Resources {
     observer: Arc<Observer>,
     custom_roles: Mutex<CustomRoles>,
     pub(super) expiry_requests: ExpiryRequests,
-    space_requests: undo::SpaceRequests,
-    undo_bytes: Mutex<BTreeMap<String, u64>>,
     audit_log: AuditLog,
     destinations: Option<Arc<dyn Destinations>>,
 }
@@ -94,21 +92,14 @@ impl Resources {
             observer,
             custom_roles: Mutex::new(CustomRoles::Defined(Default::default())),
             expiry_requests: Default::default(),
-            space_requests: Default::default(),
-            undo_bytes: Mutex::default(),
             audit_log: parts.audit_log,
             destinations: parts.destinations,
         }
     }
 
     /// Starts following the broker's events.
-    pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+    pub(super) fn start(&self, supervisor: &Supervisor) {
         supervisor.spawn_past_drain(catalog::follow(Arc::downgrade(&self.catalog), self.broker.events()));
-        if self.broker.bulk().is_some() {
-            let resources = Arc::downgrade(self);
-            let leadership = supervisor.membership.leadership.clone();
-            supervisor.spawn_service("undo", move || undo::run(resources.clone(), leadership.clone()));
-        }
     }
 
     /// Finds a topic; remembered from earlier calls where possible.

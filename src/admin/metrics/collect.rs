@@ -101,7 +101,7 @@ impl Admin {
             quotas(text, &self.quotas(&connector.observer.quotas.reports(Instant::now()), &Visible::All));
 
             head(text, &families::UNDO_BYTES);
-            for (project, bytes) in connector.resources.undo_bytes() {
+            for (project, bytes) in connector.undo_cleanup.kept_bytes() {
                 text.sample(families::UNDO_BYTES.name, &[("project_id", project.as_str())], bytes as f64);
             }
         }

@@ -15,13 +15,13 @@ mod tombstones;
 mod unpurged;
 mod usage;
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::cmp::Reverse;
 
 use tonic::Code;
 
-pub(super) use self::cleanup::{SpaceRequests, run};
 use self::tombstones::{MissingTombstones, Removal};
 pub(crate) use self::{
+    cleanup::Cleanup,
     record::{Action, DeletedSchema, LEFTOVER_ACTOR, PREFIX, RecordedChange, UndoRecord},
     stage::{Restored, Stage},
 };
@@ -36,11 +36,6 @@ use crate::{
 impl Resources {
     pub(crate) fn undo_window_ms(&self) -> u64 {
         self.options.undo_window.as_millis() as u64
-    }
-
-    /// The bytes of the messages that each project keeps for undo, as last measured.
-    pub(crate) fn undo_bytes(&self) -> BTreeMap<String, u64> {
-        self.undo_bytes.lock().clone()
     }
 
     /// An undo extends its record's deadline, so the record can outlive those of later changes to its resource.

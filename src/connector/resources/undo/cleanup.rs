@@ -3,8 +3,8 @@
 //! Every node follows the records, because any node can find the broker full. Only the leader does the rest.
 
 use std::{
-    collections::{HashMap, HashSet},
-    sync::Weak,
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -17,13 +17,13 @@ use tokio::{
 use super::{PREFIX, RecordedChange, usage::Usage};
 use crate::{
     broker::{
-        EngineError, Event, Holders, Kind, Record, TopicRef,
+        Engine, EngineError, Event, Holders, Kind, Record, TopicRef,
         engine::{
             bulk::{Bulk, Load},
             pages::Pages,
         },
     },
-    connector::{ConnectorError, cluster::membership::Leadership, resources::Resources},
+    connector::{ConnectorError, cluster::membership::Leadership, resources::Resources, supervisor::Supervisor},
 };
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -37,32 +37,79 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(4);
 const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What publishes and the cleanup tell each other, by [shard](Bulk::shard_of).
-#[derive(Default)]
-pub(in crate::connector::resources) struct SpaceRequests {
-    /// When this node last knew of kept messages.
+/// Removes what is kept, measures it, and makes space for publishes.
+pub(crate) struct Cleanup {
+    broker: Arc<dyn Engine>,
+    pub(super) resources: Arc<Resources>,
+    /// When this node last knew of kept messages, by [shard](Bulk::shard_of).
     held_at: Mutex<HashMap<String, Instant>>,
-    /// A publish on this node is waiting for space.
+    /// The shards for which a publish on this node is waiting.
     full: Mutex<HashSet<String>>,
+    bytes: Mutex<BTreeMap<String, u64>>,
 }
 
-impl Resources {
+impl Cleanup {
+    pub(in crate::connector) fn new(resources: Arc<Resources>) -> Self {
+        let broker = resources.broker.clone();
+        Self { broker, resources, held_at: Mutex::default(), full: Mutex::default(), bytes: Mutex::default() }
+    }
+
+    pub(in crate::connector) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+        if self.broker.bulk().is_none() {
+            return;
+        }
+
+        let cleanup = Arc::downgrade(self);
+        let leadership = supervisor.membership.leadership.clone();
+        supervisor.spawn_service("undo", move || run(cleanup.clone(), leadership.clone()));
+    }
+
+    /// The bytes of the messages that each project keeps for undo, as last measured.
+    pub(crate) fn kept_bytes(&self) -> BTreeMap<String, u64> {
+        self.bytes.lock().clone()
+    }
+
     /// Call after the broker has rejected a publish as full, with the time of its first rejection. Returns whether to try again,
     /// because kept messages are making way for it.
     pub(in crate::connector) async fn wait_for_kept_space(&self, topic: &TopicRef, rejected_at: Instant) -> bool {
         let Some(shard) = self.broker.bulk().map(|bulk| bulk.shard_of(topic)) else { return false };
-        let is_holding = self.space_requests.held_at.lock().get(&shard).is_some_and(|held_at| held_at.elapsed() < SPACE_TIMEOUT);
+        let is_holding = self.held_at.lock().get(&shard).is_some_and(|held_at| held_at.elapsed() < SPACE_TIMEOUT);
         if !is_holding || rejected_at.elapsed() > SPACE_TIMEOUT {
             return false;
         }
 
-        self.space_requests.full.lock().insert(shard);
+        self.full.lock().insert(shard);
         sleep(SPACE_POLL_INTERVAL).await;
         true
     }
+
+    /// Does what an interrupted request has left undone.
+    async fn conclude(&self, pending: &RecordedChange, age: Duration) -> Result<(), ConnectorError> {
+        if !self.resources.has_happened(pending).await? {
+            return if age > ABANDONED_AFTER { self.resources.remove_change(pending).await.map(drop) } else { Ok(()) };
+        }
+
+        let Some(mut record) = self.resources.read_unchanged(pending).await? else { return Ok(()) };
+
+        // The snapshot has also received what was published since.
+        if let Some((_, bytes)) = &mut record.change.backlog {
+            let holders = Holders { snapshots: vec![pending.id()], ..Holders::none(pending.topic()) };
+            *bytes = self.broker.held_bytes(&holders).await?.max(*bytes);
+        }
+        self.resources.confirm_change(record).await.map(drop)
+    }
+
+    async fn expire(&self, change: &RecordedChange) -> Result<(), ConnectorError> {
+        if change.snapshot.expire_time_ms <= self.broker.cleanup_ms().await? {
+            self.resources.abandon_undo(change).await?;
+            self.resources.remove_change(change).await?;
+        }
+        Ok(())
+    }
 }
 
-struct Cleanup {
+/// What the loop keeps from one round to the next.
+struct Rounds {
     /// By record name, each with the time at which this node first saw its version.
     records: HashMap<String, (RecordedChange, Instant)>,
     must_reload: bool,
@@ -73,20 +120,20 @@ struct Cleanup {
 
 /// Makes no call while nothing is kept.
 #[tracing::instrument(name = "undo", skip_all)]
-pub(in crate::connector::resources) async fn run(resources: Weak<Resources>, leadership: Leadership) {
-    let Some(mut events) = resources.upgrade().map(|resources| resources.broker.events()) else { return };
-    let mut cleanup = Cleanup { records: HashMap::new(), must_reload: true, next_eviction: Instant::now(), next_count: None };
+async fn run(cleanup: Weak<Cleanup>, leadership: Leadership) {
+    let Some(mut events) = cleanup.upgrade().map(|cleanup| cleanup.broker.events()) else { return };
+    let mut rounds = Rounds { records: HashMap::new(), must_reload: true, next_eviction: Instant::now(), next_count: None };
     let mut usage = Usage::default();
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     loop {
         let changed = tokio::select! {
-            _ = ticks.tick(), if cleanup.must_reload || !cleanup.records.is_empty() => None,
+            _ = ticks.tick(), if rounds.must_reload || !rounds.records.is_empty() => None,
             event = events.recv() => match event {
                 Ok(Event::RecordChanged { kind: Kind::Snapshot, name }) if name.starts_with(PREFIX) => Some(name),
                 Ok(Event::Reset) | Err(RecvError::Lagged(_)) => {
-                    cleanup.must_reload = true;
+                    rounds.must_reload = true;
                     continue;
                 }
                 Ok(_) => continue,
@@ -94,27 +141,27 @@ pub(in crate::connector::resources) async fn run(resources: Weak<Resources>, lea
             },
         };
 
-        let Some(resources) = resources.upgrade() else { return };
-        let Some(bulk) = resources.broker.bulk() else { return };
+        let Some(cleanup) = cleanup.upgrade() else { return };
+        let Some(bulk) = cleanup.broker.bulk() else { return };
         let is_round = changed.is_none();
         let outcome = match changed {
-            Some(name) => cleanup.reread(&resources, bulk, name).await,
-            None => cleanup.round(&resources, bulk, leadership.is_leader()).await,
+            Some(name) => rounds.reread(&cleanup, bulk, name).await,
+            None => rounds.round(&cleanup, bulk, leadership.is_leader()).await,
         };
         if let Err(error) = outcome {
             tracing::debug!(%error, "cannot clean up the records for undo");
         }
 
         // No round follows the removal of the last record.
-        if is_round || cleanup.records.is_empty() {
-            let changes = cleanup.records.values().map(|(change, _)| change).collect();
-            let bytes = usage.measure(resources.broker.as_ref(), changes).await;
-            *resources.undo_bytes.lock() = bytes;
+        if is_round || rounds.records.is_empty() {
+            let changes = rounds.records.values().map(|(change, _)| change).collect();
+            let bytes = usage.measure(cleanup.broker.as_ref(), changes).await;
+            *cleanup.bytes.lock() = bytes;
         }
     }
 }
 
-impl Cleanup {
+impl Rounds {
     fn note(&mut self, found: &Record, earlier: Option<(RecordedChange, Instant)>) {
         if earlier.is_none() {
             self.next_count.get_or_insert_with(|| Instant::now() + EVICTION_INTERVAL);
@@ -127,22 +174,22 @@ impl Cleanup {
         }
     }
 
-    async fn reread(&mut self, resources: &Resources, bulk: &dyn Bulk, name: String) -> Result<(), ConnectorError> {
-        let found = resources.broker.get(Kind::Snapshot, &name).await.inspect_err(|_| self.must_reload = true)?;
+    async fn reread(&mut self, cleanup: &Cleanup, bulk: &dyn Bulk, name: String) -> Result<(), ConnectorError> {
+        let found = cleanup.broker.get(Kind::Snapshot, &name).await.inspect_err(|_| self.must_reload = true)?;
         let earlier = self.records.remove(&name);
         if let Some(found) = found {
             self.note(&found, earlier);
         }
 
         if let Some((change, _)) = self.records.get(&name).filter(|(change, _)| change.takes_space()) {
-            resources.space_requests.held_at.lock().insert(bulk.shard_of(&change.topic()), Instant::now());
+            cleanup.held_at.lock().insert(bulk.shard_of(&change.topic()), Instant::now());
         }
         Ok(())
     }
 
-    async fn reload(&mut self, resources: &Resources) -> Result<(), ConnectorError> {
+    async fn reload(&mut self, cleanup: &Cleanup) -> Result<(), ConnectorError> {
         let mut earlier = std::mem::take(&mut self.records);
-        let mut pages = Pages::new(resources.broker.as_ref(), Kind::Snapshot, PREFIX);
+        let mut pages = Pages::new(cleanup.broker.as_ref(), Kind::Snapshot, PREFIX);
         while let Some(found) = pages.next_record().await? {
             self.note(&found, earlier.remove(&found.name));
         }
@@ -152,31 +199,31 @@ impl Cleanup {
     }
 
     /// One record that cannot be removed does not keep the others.
-    async fn round(&mut self, resources: &Resources, bulk: &dyn Bulk, is_leader: bool) -> Result<(), ConnectorError> {
+    async fn round(&mut self, cleanup: &Cleanup, bulk: &dyn Bulk, is_leader: bool) -> Result<(), ConnectorError> {
         if self.must_reload {
-            self.reload(resources).await?;
+            self.reload(cleanup).await?;
         }
 
-        let mut outcome = self.make_space(resources, bulk, is_leader).await;
+        let mut outcome = self.make_space(cleanup, bulk, is_leader).await;
         if !is_leader {
             return outcome;
         }
 
         let mut remaining = Vec::new();
         for (change, seen_at) in self.records.values() {
-            if change.snapshot.expire_time_ms <= resources.broker.now_ms() {
-                outcome = outcome.and(expire(resources, change).await);
+            if change.snapshot.expire_time_ms <= cleanup.broker.now_ms() {
+                outcome = outcome.and(cleanup.expire(change).await);
                 continue;
             }
 
             if change.is_pending() && seen_at.elapsed() > PERIOD {
-                outcome = outcome.and(conclude(resources, change, seen_at.elapsed()).await);
+                outcome = outcome.and(cleanup.conclude(change, seen_at.elapsed()).await);
             }
             remaining.push(change);
         }
 
         if self.next_count.is_some_and(|due| due <= Instant::now()) {
-            resources.remove_excess_changes(remaining).await?;
+            cleanup.remove_excess_changes(remaining).await?;
             self.next_count = None;
         }
         outcome
@@ -184,15 +231,15 @@ impl Cleanup {
 
     /// Evicts the oldest messages of each shard that is near its limit. Those of leftover subscriptions go first. Those of a running undo
     /// go only for a waiting publish, and last.
-    async fn make_space(&mut self, resources: &Resources, bulk: &dyn Bulk, is_leader: bool) -> Result<(), ConnectorError> {
+    async fn make_space(&mut self, cleanup: &Cleanup, bulk: &dyn Bulk, is_leader: bool) -> Result<(), ConnectorError> {
         let mut by_shard = HashMap::<String, Vec<&RecordedChange>>::new();
         for (change, _) in self.records.values().filter(|(change, _)| change.takes_space()) {
             by_shard.entry(bulk.shard_of(&change.topic())).or_default().push(change);
         }
 
         let now = Instant::now();
-        resources.space_requests.held_at.lock().extend(by_shard.keys().map(|shard| (shard.clone(), now)));
-        let full = std::mem::take(&mut *resources.space_requests.full.lock());
+        cleanup.held_at.lock().extend(by_shard.keys().map(|shard| (shard.clone(), now)));
+        let full = std::mem::take(&mut *cleanup.full.lock());
         if now < self.next_eviction {
             return Ok(());
         }
@@ -213,7 +260,7 @@ impl Cleanup {
                     holders.retain(|change| change.is_leftover() && !change.is_restoring());
                 }
                 holders.truncate(count_to_free(&holders, to_free));
-                resources.evict_changes(&holders, "the broker is near its limit").await?;
+                cleanup.resources.evict_changes(&holders, "the broker is near its limit").await?;
                 self.next_eviction = Instant::now() + EVICTION_INTERVAL;
                 bulk.reclaim(&[]).await?;
             }
@@ -241,28 +288,4 @@ fn count_to_free(changes: &[&RecordedChange], bytes: u64) -> usize {
         freed >= bytes
     });
     last.map_or(changes.len(), |last| last + 1)
-}
-
-/// Does what an interrupted request has left undone.
-async fn conclude(resources: &Resources, pending: &RecordedChange, age: Duration) -> Result<(), ConnectorError> {
-    if !resources.has_happened(pending).await? {
-        return if age > ABANDONED_AFTER { resources.remove_change(pending).await.map(drop) } else { Ok(()) };
-    }
-
-    let Some(mut record) = resources.read_unchanged(pending).await? else { return Ok(()) };
-
-    // The snapshot has also received what was published since.
-    if let Some((_, bytes)) = &mut record.change.backlog {
-        let holders = Holders { snapshots: vec![pending.id()], ..Holders::none(pending.topic()) };
-        *bytes = resources.broker.held_bytes(&holders).await?.max(*bytes);
-    }
-    resources.confirm_change(record).await.map(drop)
-}
-
-async fn expire(resources: &Resources, change: &RecordedChange) -> Result<(), ConnectorError> {
-    if change.snapshot.expire_time_ms <= resources.broker.cleanup_ms().await? {
-        resources.abandon_undo(change).await?;
-        resources.remove_change(change).await?;
-    }
-    Ok(())
 }

@@ -7,8 +7,8 @@ use std::{
     collections::{HashMap, HashSet},
 };
 
-use super::{Action, RecordedChange};
-use crate::connector::{ConnectorError, resources::Resources};
+use super::{Action, Cleanup, RecordedChange};
+use crate::connector::ConnectorError;
 
 const MAX_PER_PROJECT: usize = 1000;
 
@@ -24,7 +24,7 @@ enum Class {
     Other,
 }
 
-impl Resources {
+impl Cleanup {
     /// One record that cannot be removed does not keep the others.
     pub(super) async fn remove_excess_changes(&self, mut changes: Vec<&RecordedChange>) -> Result<(), ConnectorError> {
         let mut counts = HashMap::<&str, usize>::new();
@@ -35,14 +35,14 @@ impl Resources {
 
         let mut subscribed = HashSet::new();
         if changes.iter().any(|change| is_kept_topic(change)) {
-            subscribed.extend(self.subscribed_topics(|_| true).await?.into_keys().map(|(_, incarnation)| incarnation));
+            subscribed.extend(self.resources.subscribed_topics(|_| true).await?.into_keys().map(|(_, incarnation)| incarnation));
         }
 
         let mut outcome = Ok(());
         for change in excess(changes, &subscribed) {
-            match self.remove_change(change).await {
+            match self.resources.remove_change(change).await {
                 Ok(true) if !change.has_ended() => {
-                    self.record_loss(change, "its project has too many changes that can be undone")
+                    self.resources.record_loss(change, "its project has too many changes that can be undone")
                 }
                 Ok(_) => {}
                 Err(error) => outcome = Err(error),
