@@ -81,7 +81,11 @@ pub use resources::{
     subscriptions::SubscriptionView,
     topics::TopicView,
 };
-pub(crate) use resources::{placement::placement_of, policies::CustomRoles, subscriptions::config as queue_config};
+pub(crate) use resources::{
+    placement::placement_of,
+    policies::CustomRoles,
+    subscriptions::{Stored, config as queue_config},
+};
 pub(crate) use secret::Secret;
 
 /// What a connector shares with the rest of its node.

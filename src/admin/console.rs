@@ -63,7 +63,7 @@ use super::{
 };
 use crate::connector::schemas::SchemaView;
 use crate::{
-    connector::{export::Stored, resources::topics::TopicView},
+    connector::{Stored, resources::topics::TopicView},
     model::access::Permission as P,
 };
 

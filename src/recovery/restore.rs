@@ -19,7 +19,7 @@ use crate::{
         Engine, Kind, QueueConfig, Record,
         engine::bulk::{Attempts, Batch, Holder},
     },
-    connector::{addressed, data_id, export::Stored, record},
+    connector::{Stored, addressed, data_id, record},
     model::{EncodedMessage, labels::PAUSED_LABEL},
 };
 

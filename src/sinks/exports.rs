@@ -26,9 +26,9 @@ use crate::{
     broker::{Findings, Kind, Leased, Outcome, Record},
     budget::Pools,
     connector::{
-        Connector,
+        Connector, Stored,
         catalog::queue_ref,
-        export::{Destinations, Stored},
+        export::Destinations,
         record,
         resources::{Resources, export_status::Status},
         schemas::export::{SchemaLookup, TopicSchema},

@@ -18,8 +18,8 @@ use super::{
 use crate::{
     admin::diagnosis::diagnose,
     connector::{
+        Stored,
         diagnosis::{Diagnosis, Finding, status::Status},
-        export::Stored,
         monitor::inventory::Item,
     },
     model::{ExpirationPolicy, PushWrapper, Subscription, SubscriptionName, export::Export},

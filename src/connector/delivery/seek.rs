@@ -8,9 +8,8 @@ use super::Delivery;
 use crate::{
     broker::{Cutoff, EngineError, Filter, Reach, SeekTarget},
     connector::{
-        ConnectorError, SubscriptionEntry, addressed,
+        ConnectorError, Stored, SubscriptionEntry, addressed,
         draft::Span,
-        export::Stored,
         publish::{Destination, PublishRequest},
         resources::{snapshots::StoredSnapshot, subscriptions::intents::IntentStep, undo::Action, validate},
     },

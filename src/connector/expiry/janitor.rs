@@ -11,9 +11,7 @@ use crate::{
     audit::method,
     broker::{EngineError, Kind, Record, engine::pages::Pages},
     connector::{
-        ConnectorError, addressed,
-        export::Stored,
-        record,
+        ConnectorError, Stored, addressed, record,
         resources::{
             catalog::queue_ref,
             expiry_requests::{PASS, search_interval},

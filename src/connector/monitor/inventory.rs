@@ -17,10 +17,9 @@ use super::history::{Backlog, TOTAL};
 use crate::{
     broker::{Engine, EngineError, Event, Kind, QueueRef, QueueStats, Record, engine::pages::Pages},
     connector::{
-        ConnectorError,
+        ConnectorError, Stored,
         catalog::{pending_events, queue_ref},
         delivery::{self, Delivery},
-        export::Stored,
         record,
         resources::{self, dead_letter_topics::has_transforms, topics::StoredTopic},
     },

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Resources,
     placement::placement_of,
-    subscriptions::{self, export::Stored},
+    subscriptions::{self, Stored},
     topics::{self, StoredTopic, new_incarnation},
 };
 use crate::{

@@ -22,8 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::schemas::SchemaEntry;
 use super::{
-    deduplication::Deduplication, exact_durations::ExactDurations, route::RouteCache, subscriptions::export::Stored,
-    topics::StoredTopic,
+    deduplication::Deduplication, exact_durations::ExactDurations, route::RouteCache, subscriptions::Stored, topics::StoredTopic,
 };
 use crate::{
     broker::{Change, Engine, EngineError, Event, Kind, QueueRef, Record, TopicRef},

@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::subscriptions::export::Stored;
+use super::subscriptions::Stored;
 use crate::model::SubscriptionName;
 
 /// Between two passes of the janitor over all subscriptions.

@@ -7,7 +7,7 @@ use super::{
     catalog::{queue_ref, topic_ref},
     listing::{Listing, Page, PageRequest, check_project},
     mask::{Paths, merge, path},
-    subscriptions::export::Stored,
+    subscriptions::Stored,
     topics::new_incarnation,
     validate,
 };

@@ -32,9 +32,11 @@ mod labels;
 mod retention;
 mod retention_guard;
 mod sources;
+mod stored;
 
-use export::{Described, Rejection, Stored};
+use export::{Described, Rejection};
 use fields::{FIELDS, PATHS};
+pub(crate) use stored::Stored;
 
 /// A subscription as it is shown: with what depends on its topic.
 #[derive(Debug, Clone)]

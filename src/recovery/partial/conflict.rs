@@ -2,7 +2,7 @@
 
 use super::protocol::Existing;
 use crate::{
-    connector::export::Stored,
+    connector::Stored,
     model::{labels::DELIVER_AT_LABEL, text},
 };
 

@@ -10,8 +10,7 @@ use crate::{
     broker::engine::bulk::{BATCH_BYTES, Batch, Export, Holder, Scope},
     budget::Tier,
     connector::{
-        Connector, ConnectorError, SubscriptionEntry,
-        export::Stored,
+        Connector, ConnectorError, Stored, SubscriptionEntry,
         publish::Recipient,
         resources::{
             archived::Archived,

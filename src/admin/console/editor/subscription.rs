@@ -6,9 +6,8 @@ use crate::{
     auth::Requirements,
     broker::Kind,
     connector::{
-        Connector, ConnectorError,
+        Connector, ConnectorError, Stored,
         draft::{DeadLetterDraft, RetryDraft, Span, SubscriptionDraft},
-        export::Stored,
     },
     model::{ExpirationPolicy, OidcToken, PushConfig, PushWrapper, Subscription, SubscriptionName, TopicName},
 };

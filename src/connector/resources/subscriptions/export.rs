@@ -1,12 +1,11 @@
-//! The export configuration of a subscription: how it is stored, updated and checked.
+//! The export configuration of a subscription: how it is updated and checked.
 
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{SubscriptionView, retention_guard::RetentionGuard};
+use super::{Stored, SubscriptionView};
 use crate::{
     broker::Findings,
     connector::{
@@ -18,82 +17,11 @@ use crate::{
         PushConfig, Subscription,
         export::{Export, Fault, FaultKind},
         labels::HELPER_LABEL,
-        recipients::Sources,
-    },
-    rules::{
-        controls::Controls,
-        delay::{DelayHistory, ReplayHistory, Timetable},
     },
 };
 
 const BIGQUERY: &str = "bigquery_config";
 const CLOUD_STORAGE: &str = "cloud_storage_config";
-
-/// A subscription's record. The public [`Subscription`] cannot gain a field, so the export is stored beside its fields, where
-/// release 0.2.0 preserves it as an unknown one.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(remote = "Self")]
-pub(crate) struct Stored {
-    #[serde(flatten)]
-    pub subscription: Subscription,
-    #[serde(default, skip_serializing_if = "Export::is_none")]
-    pub export: Export,
-    #[serde(default, skip_serializing_if = "ExactDurations::is_empty")]
-    pub exact_durations: ExactDurations,
-    #[serde(default, skip_serializing_if = "DelayHistory::is_empty")]
-    pub delay_history: DelayHistory,
-    #[serde(default, skip_serializing_if = "ReplayHistory::is_empty")]
-    pub replay_history: ReplayHistory,
-    /// Those of the snapshot that it last sought to.
-    #[serde(default, skip_serializing_if = "Sources::is_empty")]
-    pub sources: Sources,
-    /// A copy of the topic's retention period if that is longer than the subscription's, or 0. It outlasts the topic.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub extended_retention_ms: u64,
-    /// Decoding applies and removes it.
-    #[serde(default, skip_serializing)]
-    pub retention_guard: Option<RetentionGuard>,
-}
-
-fn is_zero(ms: &u64) -> bool {
-    *ms == 0
-}
-
-impl Stored {
-    pub fn new(subscription: Subscription, export: Export) -> Self {
-        Self {
-            subscription,
-            export,
-            exact_durations: ExactDurations::default(),
-            delay_history: DelayHistory::default(),
-            replay_history: ReplayHistory::default(),
-            sources: Sources::default(),
-            extended_retention_ms: 0,
-            retention_guard: None,
-        }
-    }
-
-    pub fn timetable(&self) -> Option<Timetable> {
-        let mut timetable = Timetable::of(&self.subscription, &self.delay_history)?;
-        timetable.retention_ms = self.retention_ms();
-        Some(timetable)
-    }
-
-    /// Whether nodes push or export its messages or copy them to a Redis stream, which needs no consumer.
-    pub fn is_sending(&self) -> bool {
-        let is_bridged = crate::connector::resources::redis_stream::is_labelled(&self.subscription.labels);
-        let is_pulled = self.subscription.push_config.endpoint.is_empty() && self.export.is_none() && !is_bridged;
-        !is_pulled && !Controls::of(&self.subscription.labels).is_paused
-    }
-
-    /// An older node can add a push endpoint without removing the export. It then pushes, so push takes precedence.
-    pub fn effective(mut self) -> Self {
-        if !self.subscription.push_config.endpoint.is_empty() {
-            self.export = Export::default();
-        }
-        self
-    }
-}
 
 /// A subscription with its export, as the API returns it.
 pub(crate) struct Described {
@@ -257,36 +185,5 @@ fn copy_path(to: &mut Value, from: &Value, path: &str) {
         Some((first, rest)) => copy_path(&mut to[first], &from[first], rest),
         None if from[path].is_null() => drop(to.as_object_mut().map(|fields| fields.remove(path))),
         None => to[path] = from[path].clone(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        broker::{Change, Effect, Engine, Expect, Kind, embedded::Embedded},
-        connector::record,
-        model::{SubscriptionName, TopicName, export::BigQuery},
-    };
-
-    /// Release 0.2.0 updates a record with these calls, knowing only [`Subscription`].
-    #[tokio::test]
-    async fn an_older_release_reads_the_record_and_keeps_the_export() {
-        let name = SubscriptionName::new("p1", "s11").unwrap();
-        let subscription = Subscription::plain(name.clone(), u64::MAX, TopicName::new("p1", "t11").unwrap(), 8);
-        let plain = Stored::new(subscription.clone(), Export::default());
-        assert_eq!(record::encode(&plain).unwrap(), record::encode(&subscription).unwrap());
-
-        let bigquery_config = Some(BigQuery { table: "p.d.t".into(), ..BigQuery::default() });
-        let stored = Stored::new(subscription, Export { bigquery_config, ..Export::default() });
-        let change = |expect, body| Change::new(Kind::System, name.to_string(), expect, Some(body), Effect::None);
-        let broker = Embedded::memory();
-        let version = broker.change(change(Expect::Absent, record::encode(&stored).unwrap())).await.unwrap();
-        let read = async || broker.get(Kind::System, name.as_str()).await.unwrap().unwrap();
-        let old = Subscription { ack_deadline_seconds: 77, ..record::decode(&read().await).unwrap() };
-        let update = change(Expect::Version(version), record::encode(&old).unwrap());
-        broker.change(record::preserve_unknown_fields::<Subscription>(broker.as_ref(), update).await.unwrap()).await.unwrap();
-        let updated: Stored = record::decode(&read().await).unwrap();
-        assert_eq!((updated.subscription, updated.export), (old, stored.export));
     }
 }

@@ -12,8 +12,7 @@ use crate::{
         engine::bulk::{Bulk, Holder, Scope},
     },
     connector::{
-        ConnectorError,
-        export::Stored,
+        ConnectorError, Stored,
         record::decode,
         resources::{Resources, subscriptions},
     },

@@ -141,7 +141,7 @@ async fn what_release_0_9_has_written_is_aligned_by_a_pass_or_a_seek(site: &mut 
 #[test]
 fn a_record_with_its_topics_retention_matches_its_fixture() {
     let fixture = std::fs::read_to_string("tests/formats/extended-retention.json").unwrap();
-    let stored: crate::connector::export::Stored = serde_json::from_str(&fixture).unwrap();
+    let stored: crate::connector::Stored = serde_json::from_str(&fixture).unwrap();
 
     assert_eq!(queue_config(&stored).retention_ms, 31 * DAY_MS);
     assert_eq!(serde_json::to_value(&stored).unwrap()["extended_retention_ms"], 31 * DAY_MS);
