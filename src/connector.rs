@@ -72,7 +72,7 @@ pub(crate) use error::ConnectorError;
 pub use error::{AckFailure, ConnectorError as Error, SchemaViolation};
 pub use operations::{peek, redrive as replay};
 pub(crate) use resources::catalog::{self, SubscriptionEntry};
-pub(crate) use resources::subscriptions::export::{self, Described, Rejection};
+pub(crate) use resources::subscriptions::export;
 pub use resources::{
     catalog::TopicEntry,
     listing::{Page, PageRequest},

@@ -20,10 +20,9 @@ mod snapshot;
 mod subscription;
 mod topic;
 
-pub(crate) use export::{described, export_draft, rejection};
 pub use schema::{definition_draft, detail, schema};
 pub use snapshot::{seek_target, snapshot, snapshot_draft};
-pub use subscription::{push_config, subscription_draft};
+pub use subscription::{push_config, subscription, subscription_draft};
 pub use topic::{encoding, topic, topic_draft};
 
 /// Shown in place of a topic that was deleted.

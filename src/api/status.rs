@@ -21,7 +21,7 @@ use crate::{
     auth::{ACT_AS, AccessError, AdmissionError, TokenError},
     broker::EngineError,
     connector::{AckFailure, ConnectorError, SchemaViolation},
-    model::text::clipped,
+    model::{export::FaultKind, text::clipped},
     util::retry::Throttle,
 };
 
@@ -75,6 +75,11 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         | ConnectorError::AckIds(_) => Code::FailedPrecondition,
         ConnectorError::IncompatibleRevision { .. } => Code::FailedPrecondition,
         ConnectorError::UnusableFunction { .. } => Code::FailedPrecondition,
+        ConnectorError::Destination(destination) => match destination.kind {
+            FaultKind::Unmapped | FaultKind::SchemaMismatch => Code::InvalidArgument,
+            FaultKind::NotDurable | FaultKind::NotFound | FaultKind::Unavailable => Code::FailedPrecondition,
+            FaultKind::PermissionDenied => Code::PermissionDenied,
+        },
         ConnectorError::Contended | ConnectorError::PolicyChanged => Code::Aborted,
         ConnectorError::Closing | ConnectorError::Unavailable(_) => Code::Unavailable,
         ConnectorError::Full(_) | ConnectorError::DeadLettersNeedSpace { .. } | ConnectorError::TooManyRevisions => {

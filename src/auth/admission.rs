@@ -6,8 +6,8 @@ use super::{
 };
 use crate::{
     connector::{
-        ConnectorError,
-        draft::TopicDraft,
+        ConnectorError, SubscriptionView,
+        draft::{SubscriptionDraft, TopicDraft},
         resources::{Resources, topics::TopicView},
     },
     model::{PushConfig, export::Export},
@@ -71,9 +71,17 @@ impl Requester<'_> {
         self.check_attachment(required).await
     }
 
-    /// Checks the push or export configuration that an update of a subscription has merged with the stored one.
-    pub fn check_delivery(self, push: &PushConfig, export: &Export) -> Result<(), AdmissionError> {
-        self.check_accounts(&accounts_of(push, export))
+    /// Carries out an admitted update of a subscription. Only the stored push or export configuration shows which service account
+    /// it will use.
+    pub async fn update_subscription(
+        self,
+        resources: &Resources,
+        draft: SubscriptionDraft,
+        mask: &[String],
+        expected_version: Option<u64>,
+    ) -> Result<SubscriptionView, AdmissionError> {
+        let authorize = |push: &PushConfig, export: &Export| self.check_accounts(&accounts_of(push, export));
+        resources.update_subscription(draft, mask, expected_version, authorize).await
     }
 
     /// Carries out an admitted update of a topic. Only the stored labels show whether it sets an expiry.

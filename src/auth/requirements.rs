@@ -55,11 +55,11 @@ impl Requirements {
         Self::of(P::SubscriptionsDelete, parent(topic))
     }
 
-    pub fn create_subscription(draft: &SubscriptionDraft, export: &Export) -> Self {
-        Self::new_subscription(&draft.name, &draft.topic, dead_letter_topic_of(draft), &draft.push_config, export)
+    pub fn create_subscription(draft: &SubscriptionDraft) -> Self {
+        Self::new_subscription(&draft.name, &draft.topic, dead_letter_topic_of(draft), &draft.push_config, &draft.export)
     }
 
-    /// See also [`Requester::check_delivery`](super::Requester::check_delivery).
+    /// See also [`Requester::update_subscription`](super::Requester::update_subscription).
     pub fn update_subscription(draft: &SubscriptionDraft, mask: &[String]) -> Self {
         let dead_letter_topic = dead_letter_topic_of(draft).filter(|_| names(mask, "dead_letter_policy"));
         Self::of(P::SubscriptionsUpdate, &draft.name).with_dead_letter_topic(dead_letter_topic)

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::model::{Encoding, PushConfig, SchemaType, StoragePolicy, resource::Labels};
+use crate::model::{Encoding, PushConfig, SchemaType, StoragePolicy, export::Export, resource::Labels};
 
 /// Stands in a topic's settings for a schema that was deleted, in what is shown and so in what a caller may send back.
 pub const DELETED_SCHEMA: &str = "_deleted-schema_";
@@ -156,7 +156,9 @@ pub struct SubscriptionDraft {
     pub name: String,
     pub topic: String,
     pub push_config: PushConfig,
-    /// Names of the export configurations that the caller sent, for example `bigquery_config`.
+    /// Only a node that has an `EXPORTS_FILE` accepts an export.
+    pub export: Export,
+    /// Names of the export configurations that the caller sent and `export` does not hold, for example `bigtable_config`.
     pub exports: Vec<&'static str>,
     pub ack_deadline_seconds: i32,
     pub retain_acked_messages: bool,

@@ -5,7 +5,12 @@ use std::fmt;
 
 use crate::{
     broker::EngineError,
-    model::{MessageError, Name, NameError, limits::MAX_SCHEMA_REVISIONS, names::Collection},
+    model::{
+        MessageError, Name, NameError,
+        export::{Export, Fault, FaultKind},
+        limits::MAX_SCHEMA_REVISIONS,
+        names::Collection,
+    },
 };
 
 /// Why one ack id of an exactly-once subscription was not carried out.
@@ -35,6 +40,44 @@ pub struct SchemaViolation {
     pub reason: &'static str,
     /// Which revision was tried last and what is wrong.
     pub revision_info: String,
+}
+
+/// A bucket or table that a subscription cannot be exported to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnusableDestination {
+    /// `bigquery` or `cloud_storage`.
+    pub(crate) export_type: &'static str,
+    pub(crate) name: String,
+    pub(crate) kind: FaultKind,
+    /// May name hosts and paths.
+    pub(crate) reason: String,
+}
+
+impl UnusableDestination {
+    pub(super) fn new(export: &Export, fault: Fault) -> Self {
+        let (export_type, name) = export.destination().unwrap_or_default();
+        Self { export_type, name: name.to_owned(), kind: fault.kind, reason: fault.reason }
+    }
+}
+
+/// Does not reveal where a destination is, or whether it is mapped for another project.
+impl fmt::Display for UnusableDestination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { export_type, name, kind, reason } = self;
+        let invalid = |why: &str| ConnectorError::argument(&format!("{export_type}_config"), why);
+
+        let problem = match kind {
+            FaultKind::Unmapped => {
+                return write!(f, "{}", invalid(&format!("the server's EXPORTS_FILE does not map {name} for this project")));
+            }
+            FaultKind::SchemaMismatch => return write!(f, "{}", invalid(reason)),
+            FaultKind::NotDurable => return write!(f, "Cannot export to {name}: {reason}."),
+            FaultKind::NotFound => "it does not exist",
+            FaultKind::PermissionDenied => "permission was denied, or it does not exist",
+            FaultKind::Unavailable => "it is unavailable",
+        };
+        write!(f, "Cannot export to {name}: {problem}. The server's log has the details.")
+    }
 }
 
 /// Why a use case failed.
@@ -146,6 +189,9 @@ pub enum ConnectorError {
     IncompatibleRevision { revision_id: String, difference: String },
     #[error("The JavaScript function cannot be compiled ({field}: {reason}).")]
     UnusableFunction { field: String, reason: String },
+    /// A subscription names an export destination that cannot be used.
+    #[error("{0}")]
+    Destination(Box<UnusableDestination>),
     /// Concurrent changes of the same resource kept winning.
     #[error("The resource was changed at the same time by another request. Please try again.")]
     Contended,

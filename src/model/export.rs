@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// At most one is set in a stored subscription.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Export {
+pub struct Export {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bigquery_config: Option<BigQuery>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -14,7 +14,7 @@ pub(crate) struct Export {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct BigQuery {
+pub struct BigQuery {
     pub table: String,
     pub use_topic_schema: bool,
     pub use_table_schema: bool,
@@ -25,7 +25,7 @@ pub(crate) struct BigQuery {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CloudStorage {
+pub struct CloudStorage {
     pub bucket: String,
     pub filename_prefix: String,
     pub filename_suffix: String,
@@ -43,7 +43,7 @@ pub(crate) struct CloudStorage {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Avro {
+pub struct Avro {
     pub write_metadata: bool,
     pub use_topic_schema: bool,
 }

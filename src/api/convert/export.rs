@@ -1,18 +1,13 @@
 //! Export configurations.
 
 use prost_types::Duration;
-use tonic::{Code, Status};
 
-use super::{duration_ms, pb, subscription::exact_subscription};
-use crate::{
-    api::status::{status_of, with_details},
-    connector::{ConnectorError, Described, Rejection},
-    model::export::{Avro, BigQuery, CloudStorage, Export, FaultKind},
-};
+use super::{duration_ms, pb};
+use crate::model::export::{Avro, BigQuery, CloudStorage, Export, Fault};
 use pb::cloud_storage_config::{AvroConfig, OutputFormat, TextConfig};
 
 /// An empty configuration is the same as none.
-pub(crate) fn export_draft(subscription: &pb::Subscription) -> Export {
+pub(super) fn export_draft(subscription: &pb::Subscription) -> Export {
     let bigquery = subscription.bigquery_config.clone().map(|config| BigQuery {
         table: config.table,
         use_topic_schema: config.use_topic_schema,
@@ -45,8 +40,9 @@ pub(crate) fn export_draft(subscription: &pb::Subscription) -> Export {
     }
 }
 
-pub(crate) fn described(Described { view, export, fault, exact_durations }: Described) -> pb::Subscription {
-    let state = fault.as_ref().map_or("ACTIVE", |fault| fault.kind.state());
+/// A subscription that has only its export and its state.
+pub(super) fn export_fields(export: Export, fault: Option<&Fault>) -> pb::Subscription {
+    let state = fault.map_or("ACTIVE", |fault| fault.kind.state());
     let bigquery_config = export.bigquery_config.map(|config| pb::BigQueryConfig {
         table: config.table,
         use_topic_schema: config.use_topic_schema,
@@ -74,26 +70,5 @@ pub(crate) fn described(Described { view, export, fault, exact_durations }: Desc
         state: pb::cloud_storage_config::State::from_str_name(state).unwrap_or_default().into(),
     });
     let state = if fault.is_some() { pb::subscription::State::ResourceError } else { pb::subscription::State::Active };
-    pb::Subscription { bigquery_config, cloud_storage_config, state: state.into(), ..exact_subscription(view, exact_durations) }
-}
-
-/// Does not reveal where a destination is, or whether it is mapped for another project.
-pub(crate) fn rejection(rejection: Rejection<Status>) -> Status {
-    let (export, fault) = match rejection {
-        Rejection::Denied(status) => return status,
-        Rejection::Destination(export, fault) => (export, fault),
-    };
-    let (kind, name) = export.destination().unwrap_or_default();
-    let invalid = |why: String| status_of(ConnectorError::argument(&format!("{kind}_config"), why));
-    let (code, problem) = match fault.kind {
-        FaultKind::Unmapped => return invalid(format!("the server's EXPORTS_FILE does not map {name} for this project")),
-        FaultKind::SchemaMismatch => return invalid(fault.reason),
-        FaultKind::NotDurable => {
-            return with_details(Code::FailedPrecondition, format!("Cannot export to {name}: {}.", fault.reason));
-        }
-        FaultKind::NotFound => (Code::FailedPrecondition, "it does not exist"),
-        FaultKind::PermissionDenied => (Code::PermissionDenied, "permission was denied, or it does not exist"),
-        FaultKind::Unavailable => (Code::FailedPrecondition, "it is unavailable"),
-    };
-    with_details(code, format!("Cannot export to {name}: {problem}. The server's log has the details."))
+    pb::Subscription { bigquery_config, cloud_storage_config, state: state.into(), ..pb::Subscription::default() }
 }

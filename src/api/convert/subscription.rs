@@ -1,28 +1,27 @@
 //! Subscriptions.
 
-use super::{DELETED_TOPIC, duration, duration_ms, refine, span, transform, transform_draft};
+use super::{
+    DELETED_TOPIC, duration, duration_ms,
+    export::{export_draft, export_fields},
+    refine, span, transform, transform_draft,
+};
 use crate::{
     api::proto::pubsub as pb,
     connector::{
         SubscriptionView,
         draft::{DeadLetterDraft, RetryDraft, Span, SubscriptionDraft},
-        resources::exact_durations::ExactDurations,
     },
     model::{ExpirationPolicy, OidcToken, PushConfig, PushWrapper, RetryPolicy},
 };
 
 /// A subscription as a caller sent it. Tags are accepted and not kept: they belong to an organisation's resource manager.
 pub fn subscription_draft(subscription: pb::Subscription) -> SubscriptionDraft {
-    let exports = [
-        ("bigquery_config", subscription.bigquery_config.is_some()),
-        ("cloud_storage_config", subscription.cloud_storage_config.is_some()),
-        ("bigtable_config", subscription.bigtable_config.is_some()),
-    ];
     SubscriptionDraft {
+        export: export_draft(&subscription),
         name: subscription.name,
         topic: subscription.topic,
         push_config: push_config(subscription.push_config),
-        exports: exports.into_iter().filter(|(_, present)| *present).map(|(field, _)| field).collect(),
+        exports: subscription.bigtable_config.iter().map(|_| "bigtable_config").collect(),
         ack_deadline_seconds: subscription.ack_deadline_seconds,
         retain_acked_messages: subscription.retain_acked_messages,
         message_retention: subscription.message_retention_duration.map(span),
@@ -63,8 +62,10 @@ pub fn push_config(config: Option<pb::PushConfig>) -> PushConfig {
 
 /// A subscription as callers see it, defaults filled in.
 pub fn subscription(view: SubscriptionView) -> pb::Subscription {
-    let SubscriptionView { subscription, topic } = view;
-    pb::Subscription {
+    let SubscriptionView { subscription, topic, export, fault, exact_durations: exact } = view;
+    let of_topic = topic.as_ref().map(|topic| topic.exact_durations).unwrap_or_default();
+
+    let mut shown = pb::Subscription {
         name: subscription.name.to_string(),
         topic: if topic.is_some() { subscription.topic.to_string() } else { DELETED_TOPIC.into() },
         push_config: Some(shown_push_config(subscription.push_config)),
@@ -83,16 +84,9 @@ pub fn subscription(view: SubscriptionView) -> pb::Subscription {
         detached: subscription.detached,
         enable_exactly_once_delivery: subscription.enable_exactly_once_delivery,
         topic_message_retention_duration: topic.and_then(|topic| topic.topic.message_retention_ms).map(duration_ms),
-        state: pb::subscription::State::Active.into(),
         message_transforms: subscription.message_transforms.into_iter().map(transform).collect(),
-        ..pb::Subscription::default()
-    }
-}
-
-/// Like [`subscription`], with the durations as they were given.
-pub(super) fn exact_subscription(view: SubscriptionView, exact: ExactDurations) -> pb::Subscription {
-    let of_topic = view.topic.as_ref().map(|topic| topic.exact_durations).unwrap_or_default();
-    let mut shown = subscription(view);
+        ..export_fields(export, fault.as_ref())
+    };
 
     refine(&mut shown.message_retention_duration, exact.retention);
     refine(&mut shown.topic_message_retention_duration, of_topic.retention);

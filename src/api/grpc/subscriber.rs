@@ -38,13 +38,12 @@ impl SubscriberService {
 impl Subscriber for SubscriberService {
     async fn create_subscription(&self, request: Request<pb::Subscription>) -> Result<Response<pb::Subscription>, Status> {
         let (caller, record) = (caller(&request), self.gate.record_of(&request));
-        let export = convert::export_draft(request.get_ref());
         let draft = convert::subscription_draft(request.into_inner());
 
-        let required = Requirements::create_subscription(&draft, &export);
+        let required = Requirements::create_subscription(&draft);
         let work = async {
-            let created = self.connector.resources.create_subscription_with(draft, Some(export)).await.map_err(status_of)?;
-            Ok(Response::new(convert::described(created.map_err(convert::rejection)?)))
+            let created = self.connector.resources.create_subscription(draft).await.map_err(status_of)?;
+            Ok(Response::new(convert::subscription(created)))
         };
         self.gate.change_requiring(required, &caller, record, work).await
     }
@@ -52,8 +51,8 @@ impl Subscriber for SubscriberService {
     async fn get_subscription(&self, request: Request<pb::GetSubscriptionRequest>) -> Result<Response<pb::Subscription>, Status> {
         let request = self.gate.admit(request).await?.0;
         let name = convert::name(&request.get_ref().subscription)?;
-        let described = self.connector.resources.describe_subscription(&name).await.map_err(status_of)?;
-        let mut response = Response::new(convert::described(described));
+        let view = self.connector.resources.get_subscription(&name).await.map_err(status_of)?;
+        let mut response = Response::new(convert::subscription(view));
 
         if let Some(time_ms) = request.metadata().get(FINALITY_HEADER).and_then(|time| time.to_str().ok()?.parse::<u64>().ok())
             && let Some(finality) = Box::pin(self.connector.operations.finality(&name, time_ms)).await.map_err(status_of)?
@@ -71,15 +70,12 @@ impl Subscriber for SubscriberService {
     ) -> Result<Response<pb::Subscription>, Status> {
         let (caller, record) = (caller(&request), self.gate.record_of(&request));
         let pb::UpdateSubscriptionRequest { subscription, update_mask } = request.into_inner();
-        let export = subscription.as_ref().map(convert::export_draft);
         let (draft, mask) = (convert::subscription_draft(subscription.unwrap_or_default()), convert::paths(update_mask));
 
         let required = Requirements::update_subscription(&draft, &mask);
         let work = async {
-            let update = self.connector.resources.update_subscription_if(draft, export, &mask, None, |push, export| {
-                self.gate.requester(&caller).check_delivery(push, export).map_err(admission_status)
-            });
-            Ok(Response::new(convert::described(update.await.map_err(status_of)?.map_err(convert::rejection)?)))
+            let updated = self.gate.requester(&caller).update_subscription(&self.connector.resources, draft, &mask, None).await;
+            Ok(Response::new(convert::subscription(updated.map_err(admission_status)?)))
         };
         self.gate.change_requiring(required, &caller, record, work).await
     }
@@ -91,8 +87,8 @@ impl Subscriber for SubscriberService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListSubscriptionsRequest { project, page_size, page_token } = request.into_inner();
         let page = convert::page(page_size, page_token);
-        let page = self.connector.resources.describe_subscriptions(&project, &page).await.map_err(status_of)?;
-        let subscriptions = page.items.into_iter().map(convert::described).collect();
+        let page = self.connector.resources.list_subscriptions(&project, &page).await.map_err(status_of)?;
+        let subscriptions = page.items.into_iter().map(convert::subscription).collect();
         Ok(Response::new(pb::ListSubscriptionsResponse { subscriptions, next_page_token: page.next_token }))
     }
 

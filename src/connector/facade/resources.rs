@@ -106,7 +106,7 @@ impl Connector {
     /// [`Error::NotFound`] of the subscription or a newly named dead-letter topic, a bad mask, or a named field that is not
     /// legal.
     pub async fn update_subscription(&self, draft: SubscriptionDraft, mask: &[String]) -> Result<SubscriptionView, Error> {
-        self.resources.update_subscription(draft, mask).await
+        self.resources.update_subscription(draft, mask, None, |_, _| Ok(())).await
     }
 
     /// Replaces the push configuration; one without endpoint makes a pull subscription. The backlog stays.

@@ -1,6 +1,6 @@
 //! Subscriptions: create, get, list, update, detach, delete.
 
-use std::{convert::Infallible, sync::Arc};
+use std::sync::Arc;
 
 use super::{
     Resources,
@@ -19,7 +19,10 @@ use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueStats},
     connector::{ConnectorError, draft::SubscriptionDraft, record, retry_budget::RetryBudget},
     model::{
-        ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName, export::Export, labels::Holder, resource::Labels,
+        ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName,
+        export::{Export, Fault},
+        labels::Holder,
+        resource::Labels,
     },
 };
 
@@ -34,7 +37,6 @@ mod retention_guard;
 mod sources;
 mod stored;
 
-use export::{Described, Rejection};
 use fields::{FIELDS, PATHS};
 pub(crate) use stored::Stored;
 
@@ -45,6 +47,10 @@ pub struct SubscriptionView {
     pub subscription: Subscription,
     /// None when the topic was deleted, even if another one has its name by now.
     pub topic: Option<Arc<TopicEntry>>,
+    pub(crate) export: Export,
+    /// Why the export does not work.
+    pub(crate) fault: Option<Fault>,
+    pub(crate) exact_durations: ExactDurations,
 }
 
 /// What the engine itself acts on.
@@ -70,17 +76,8 @@ fn new_name(topic: &TopicName) -> Result<SubscriptionName, ConnectorError> {
 
 impl Resources {
     /// Creates a subscription; an empty name has the server choose one.
-    pub async fn create_subscription(&self, draft: SubscriptionDraft) -> Result<SubscriptionView, ConnectorError> {
-        without_export(self.create_subscription_with(draft, None).await?)
-    }
-
-    /// Creates a subscription that may have an export, unless the destination is unusable.
-    pub(crate) async fn create_subscription_with<E>(
-        &self,
-        mut draft: SubscriptionDraft,
-        export: Option<Export>,
-    ) -> Result<Result<Described, Rejection<E>>, ConnectorError> {
-        let mut export = self.accept_export(&mut draft, export);
+    pub async fn create_subscription(&self, mut draft: SubscriptionDraft) -> Result<SubscriptionView, ConnectorError> {
+        let mut export = self.take_export(&mut draft);
         let topic = TopicName::parse(&draft.topic)?;
         let name = if draft.name.is_empty() { new_name(&topic)? } else { SubscriptionName::parse(&draft.name)? };
         let existing = async { self.read_subscription(&name).await.map(|(subscription, _)| subscription.labels) };
@@ -103,10 +100,9 @@ impl Resources {
         stored.subscription.topic_incarnation = parent.incarnation;
         stored.follow_topic(parent.message_retention_ms);
         self.check_dead_letter_topic(None, &stored.subscription).await?;
-        match self.check_destination(&stored).await? {
-            Ok(status) if status == Status::default() => {}
-            Ok(status) => self.set_export_status(stored.subscription.incarnation, &status).await?,
-            Err(rejection) => return Ok(Err(rejection)),
+        let status = self.check_destination(&stored).await?;
+        if status != Status::default() {
+            self.set_export_status(stored.subscription.incarnation, &status).await?;
         }
         let change = Change::new(
             Kind::Subscription,
@@ -120,7 +116,7 @@ impl Resources {
             Ok(_) => {
                 self.record_creation(stored.subscription.incarnation);
                 self.align_after_change(&stored).await;
-                Ok(Ok(self.describe(stored).await?))
+                self.view(stored).await
             }
             Err(EngineError::Conflict(_)) => {
                 // Most applications take this error for success, and are about to use the subscription.
@@ -173,13 +169,9 @@ impl Resources {
 
     /// Reads a subscription.
     pub async fn get_subscription(&self, name: &SubscriptionName) -> Result<SubscriptionView, ConnectorError> {
-        Ok(self.describe_subscription(name).await?.view)
-    }
-
-    pub(crate) async fn describe_subscription(&self, name: &SubscriptionName) -> Result<Described, ConnectorError> {
         let (stored, _) = self.read_stored(name).await?;
         self.touch(&stored.subscription).await;
-        self.describe(stored).await
+        self.view(stored).await
     }
 
     pub(in crate::connector) async fn read_subscription(
@@ -215,61 +207,40 @@ impl Resources {
         }
     }
 
-    async fn view(&self, subscription: Subscription) -> Result<SubscriptionView, ConnectorError> {
+    async fn view(&self, stored: Stored) -> Result<SubscriptionView, ConnectorError> {
+        let Stored { subscription, export, exact_durations, .. } = stored;
+        let fault = if export.is_none() { None } else { self.export_status(&subscription).await?.fault };
         let topic = self.catalog.topic(&subscription.topic).await?;
         let topic = topic.filter(|topic| topic.topic.incarnation == subscription.topic_incarnation);
-        Ok(SubscriptionView { subscription, topic })
-    }
-
-    async fn describe(&self, Stored { subscription, export, exact_durations, .. }: Stored) -> Result<Described, ConnectorError> {
-        let fault = if export.is_none() { None } else { self.export_status(&subscription).await?.fault };
-        Ok(Described { view: self.view(subscription).await?, export, fault, exact_durations })
+        Ok(SubscriptionView { subscription, topic, export, fault, exact_durations })
     }
 
     /// Lists the subscriptions of a project, `projects/{id}`, by name.
     pub async fn list_subscriptions(&self, project: &str, page: &PageRequest) -> Result<Page<SubscriptionView>, ConnectorError> {
-        let Page { items, next_token } = self.describe_subscriptions(project, page).await?;
-        Ok(Page { items: items.into_iter().map(|described| described.view).collect(), next_token })
-    }
-
-    pub(crate) async fn describe_subscriptions(
-        &self,
-        project: &str,
-        page: &PageRequest,
-    ) -> Result<Page<Described>, ConnectorError> {
         check_project(project)?;
         let listing = Listing { list: "subscriptions", parent: project };
         let prefix = format!("{project}/subscriptions/");
         let found = self.list(&listing, page, Kind::Subscription, &prefix, |found| record::decode(found).map(Some)).await?;
         let mut items = Vec::with_capacity(found.items.len());
         for stored in found.items {
-            items.push(self.describe(Stored::effective(stored)).await?);
+            items.push(self.view(Stored::effective(stored)).await?);
         }
         Ok(Page { items, next_token: found.next_token })
     }
 
-    /// Changes the fields that `mask` names, all or none.
-    pub async fn update_subscription(
-        &self,
-        draft: SubscriptionDraft,
-        mask: &[String],
-    ) -> Result<SubscriptionView, ConnectorError> {
-        without_export(self.update_subscription_if(draft, None, mask, None, |_, _| Ok(())).await?)
-    }
-
-    /// Updates a subscription, unless `authorize` rejects the merged push or export configuration. It gets the default in place
-    /// of one that is unchanged. The request alone is not enough to decide: a mask can change the destination and keep the stored
-    /// service account. Fails as contended unless the record has the `expected` version.
-    pub(crate) async fn update_subscription_if<E>(
+    /// Changes the fields that `mask` names, all or none. Fails as contended unless the record has the `expected` version.
+    ///
+    /// `authorize` can reject the merged push or export configuration. It gets the default in place of one that is unchanged. The
+    /// request alone is not enough to decide: a mask can change the destination and keep the stored service account.
+    pub async fn update_subscription<E: From<ConnectorError>>(
         &self,
         mut draft: SubscriptionDraft,
-        export: Option<Export>,
         mask: &[String],
         expected: Option<u64>,
         authorize: impl Fn(&PushConfig, &Export) -> Result<(), E>,
-    ) -> Result<Result<Described, Rejection<E>>, ConnectorError> {
-        let export = self.accept_export(&mut draft, export);
-        let name = SubscriptionName::parse(&draft.name)?;
+    ) -> Result<SubscriptionView, E> {
+        let export = self.take_export(&mut draft);
+        let name = SubscriptionName::parse(&draft.name).map_err(ConnectorError::from)?;
         let paths = PATHS.resolve(mask)?;
         let names_dead_letter_topic = paths.iter().any(|p| matches!(p.path, fields::DEAD_LETTER | fields::DEAD_LETTER_TOPIC));
         let mut retries = RetryBudget::default();
@@ -293,24 +264,20 @@ impl Resources {
             }
             self.check_combination(&next)?;
             let push = changed(&before.subscription.push_config, &next.subscription.push_config);
-            if let Err(denied) = authorize(&push, &changed(&before.export, &next.export)) {
-                return Ok(Err(Rejection::Denied(denied)));
-            }
+            authorize(&push, &changed(&before.export, &next.export))?;
             spelling::check_update(Holder::Subscription, &before.subscription.labels, &next.subscription.labels)?;
             self.check_controls(&before.subscription.labels, &next.subscription.labels)?;
             if names_dead_letter_topic {
                 self.check_dead_letter_topic(Some(&before.subscription), &next.subscription).await?;
             }
             if next.export != before.export {
-                match self.check_destination(&next).await? {
-                    Ok(status) => self.set_export_status(next.subscription.incarnation, &status).await?,
-                    Err(rejection) => return Ok(Err(rejection)),
-                }
+                let status = self.check_destination(&next).await?;
+                self.set_export_status(next.subscription.incarnation, &status).await?;
             }
             if self.write_update(&before, &mut next, version).await? {
                 self.align_after_change(&next).await;
                 self.expire_if_shortened(&before, &next);
-                return Ok(Ok(self.describe(next).await?));
+                return Ok(self.view(next).await?);
             }
             retries.spend().await?;
         }
@@ -442,15 +409,6 @@ fn was_written(outcome: Result<u64, EngineError>) -> Result<bool, ConnectorError
 
 fn changed<T: Clone + Default + PartialEq>(before: &T, after: &T) -> T {
     if before == after { T::default() } else { after.clone() }
-}
-
-/// The result of a request that sets no export, and so has no destination to reject.
-fn without_export(result: Result<Described, Rejection<Infallible>>) -> Result<SubscriptionView, ConnectorError> {
-    match result {
-        Ok(described) => Ok(described.view),
-        Err(Rejection::Denied(never)) => match never {},
-        Err(Rejection::Destination(_, fault)) => Err(ConnectorError::Internal(fault.reason)),
-    }
 }
 
 #[cfg(test)]

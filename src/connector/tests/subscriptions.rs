@@ -22,7 +22,7 @@ async fn defaults_are_filled_in_when_a_subscription_is_created() {
     assert_eq!((created.ack_deadline_seconds, created.message_retention_ms), (10, 604_800_000));
     assert_eq!(created.expiration_policy, ExpirationPolicy::After { seconds: 2_678_400, nanos: 0 });
     assert_eq!((&created.push_config, &created.retry_policy), (&PushConfig::default(), &None));
-    let SubscriptionView { subscription, topic } = rig.connector.get_subscription(&subscription_name("s11")).await.unwrap();
+    let SubscriptionView { subscription, topic, .. } = rig.connector.get_subscription(&subscription_name("s11")).await.unwrap();
     assert_eq!((subscription, topic.unwrap().topic.name.id()), (created, "t11"));
     let again = rig.connector.create_subscription(subscription_draft("s11", "t11")).await.map(|_| ());
     assert_eq!(text(again), "Resource already exists in the project (resource=s11).");

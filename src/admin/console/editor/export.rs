@@ -1,8 +1,8 @@
 //! The BigQuery and Cloud Storage parts of a subscription's form.
 
-use super::{Failure, Field, Form, Problem, Role};
+use super::{Field, Form, Problem, Role};
 use crate::{
-    connector::Rejection,
+    connector::error::UnusableDestination,
     model::export::{Avro, BigQuery, CloudStorage, Export, FaultKind},
 };
 
@@ -112,14 +112,9 @@ fn bucket(form: &Form, stored: CloudStorage) -> Result<CloudStorage, Problem> {
 }
 
 /// Only administrators may see where a destination is, or whether it is mapped for another project.
-pub fn rejected(form: &Form, rejection: Rejection<Failure>, is_admin: bool) -> Problem {
-    let (export, fault) = match rejection {
-        Rejection::Denied(failure) => return failure.into(),
-        Rejection::Destination(export, fault) => (export, fault),
-    };
-
-    let is_shown = is_admin || fault.kind == FaultKind::SchemaMismatch;
-    let reason = if is_shown { &fault.reason } else { "it is unavailable, or not mapped for this project" };
-    let field = if export.bigquery_config.is_some() { "table" } else { "bucket" };
-    form.invalid(field, &format!("Cannot export to {}: {reason}", export.destination().unwrap_or_default().1))
+pub fn rejected(form: &Form, unusable: &UnusableDestination, is_admin: bool) -> Problem {
+    let is_shown = is_admin || unusable.kind == FaultKind::SchemaMismatch;
+    let reason = if is_shown { &unusable.reason } else { "it is unavailable, or not mapped for this project" };
+    let field = if unusable.export_type == "bigquery" { "table" } else { "bucket" };
+    form.invalid(field, &format!("Cannot export to {}: {reason}", unusable.name))
 }

@@ -3,7 +3,7 @@
 use super::{Action, Context, Current, Editable, Failure, Field, Form, Problem, Role, export};
 use crate::{
     audit::{Record, method},
-    auth::Requirements,
+    auth::{AccessError, AdmissionError, Requirements},
     broker::Kind,
     connector::{
         Connector, ConnectorError, Stored,
@@ -65,28 +65,26 @@ impl Editable for Stored {
 
     async fn save(context: &Context, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
         let (name, stored) = (SubscriptionName::parse(name)?, current.map(|current| &current.resource));
-        let draft = draft(&name, form, stored.map(|stored| &stored.subscription))?;
-        let export = export::parse(form, stored.map(|stored| &stored.export))?;
+        let mut draft = draft(&name, form, stored.map(|stored| &stored.subscription))?;
+        draft.export = export::parse(form, stored.map(|stored| &stored.export))?;
 
         let (resources, requester) = (&context.connector.resources, context.requester()?);
         let saved = if let Some(current) = current {
             let mask = form.update_mask();
             requester.check(&Requirements::update_subscription(&draft, &mask)).await?;
-            resources
-                .update_subscription_if(draft, Some(export), &mask, Some(current.version), |push, export| {
-                    requester.check_delivery(push, export).map_err(Failure::from)
-                })
-                .await
+            requester.update_subscription(resources, draft, &mask, Some(current.version)).await
         } else {
-            let _creating = requester.admit(&Requirements::create_subscription(&draft, &export)).await?;
-            resources.create_subscription_with(draft, Some(export)).await
+            let _creating = requester.admit(&Requirements::create_subscription(&draft)).await?;
+            resources.create_subscription(draft).await.map_err(AdmissionError::from)
         };
 
         match saved {
-            Ok(saved) => {
-                saved.map(drop).map_err(|rejection| export::rejected(form, rejection, context.access.sees_installation()))
-            }
-            Err(error) => Err(explain_missing(context, form, name.project(), error).await),
+            Ok(_) => Ok(()),
+            Err(AdmissionError::Access(AccessError::Failed(error))) => Err(match error {
+                ConnectorError::Destination(unusable) => export::rejected(form, &unusable, context.access.sees_installation()),
+                error => explain_missing(context, form, name.project(), error).await,
+            }),
+            Err(denied) => Err(denied.into()),
         }
     }
 

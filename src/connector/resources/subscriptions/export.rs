@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use async_trait::async_trait;
 use serde_json::Value;
 
-use super::{Stored, SubscriptionView};
+use super::Stored;
 use crate::{
     broker::Findings,
     connector::{
         ConnectorError,
         draft::SubscriptionDraft,
-        resources::{Resources, exact_durations::ExactDurations, export_status::Status, validate},
+        error::UnusableDestination,
+        resources::{Resources, export_status::Status, validate},
     },
     model::{
         PushConfig, Subscription,
@@ -22,20 +23,6 @@ use crate::{
 
 const BIGQUERY: &str = "bigquery_config";
 const CLOUD_STORAGE: &str = "cloud_storage_config";
-
-/// A subscription with its export, as the API returns it.
-pub(crate) struct Described {
-    pub view: SubscriptionView,
-    pub export: Export,
-    pub fault: Option<Fault>,
-    pub exact_durations: ExactDurations,
-}
-
-/// Why a valid request was not carried out.
-pub(crate) enum Rejection<E> {
-    Denied(E),
-    Destination(Box<Export>, Fault),
-}
 
 /// The destinations that the operator has mapped.
 #[async_trait]
@@ -69,11 +56,16 @@ pub(crate) fn is_cutover_record(subscription: &Subscription) -> bool {
 }
 
 impl Resources {
-    /// Removes what `export` covers from the draft's unsupported fields. The emulator ignores exports instead.
-    pub(super) fn accept_export(&self, draft: &mut SubscriptionDraft, export: Option<Export>) -> Export {
-        let Some(export) = export.filter(|_| !self.options.emulator) else { return Export::default() };
-        draft.exports.retain(|field| ![BIGQUERY, CLOUD_STORAGE].contains(field));
-        export
+    /// Takes the export out of a draft. The emulator has no exports, and lists it as unsupported instead.
+    pub(super) fn take_export(&self, draft: &mut SubscriptionDraft) -> Export {
+        let export = std::mem::take(&mut draft.export);
+        if !self.options.emulator {
+            return export;
+        }
+
+        draft.exports.extend(export.bigquery_config.map(|_| BIGQUERY));
+        draft.exports.extend(export.cloud_storage_config.map(|_| CLOUD_STORAGE));
+        Export::default()
     }
 
     /// Ways in which confirmed messages can be lost, by the broker or by an export's destination.
@@ -108,19 +100,19 @@ impl Resources {
     }
 
     /// Returns the status that the export starts with.
-    pub(super) async fn check_destination<E>(&self, stored: &Stored) -> Result<Result<Status, Rejection<E>>, ConnectorError> {
+    pub(super) async fn check_destination(&self, stored: &Stored) -> Result<Status, ConnectorError> {
         let checked = match &self.destinations {
             _ if stored.export.is_none() => Ok(Status::default()),
             Some(destinations) => destinations.check(self, stored, self.has_new_dataset(stored).await?).await,
             None => Err(FaultKind::Unmapped.because("this node has no EXPORTS_FILE")),
         };
-        Ok(match checked {
+        match checked {
             Err(fault) if fault.kind != FaultKind::SchemaMismatch || !is_cutover_record(&stored.subscription) => {
                 tracing::info!(subscription = %stored.subscription.name, reason = fault.reason, "rejected an export destination");
-                Err(Rejection::Destination(Box::new(stored.export.clone()), fault))
+                Err(ConnectorError::Destination(Box::new(UnusableDestination::new(&stored.export, fault))))
             }
             checked => Ok(checked.unwrap_or_default()),
-        })
+        }
     }
 
     pub(super) fn check_export_combination(&self, Stored { subscription, export, .. }: &Stored) -> Result<(), ConnectorError> {

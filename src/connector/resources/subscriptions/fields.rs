@@ -243,6 +243,7 @@ pub fn to_draft(sub: &Subscription, exact: ExactDurations) -> SubscriptionDraft 
         name: sub.name.to_string(),
         topic: sub.topic.to_string(),
         push_config: sub.push_config.clone(),
+        export: Default::default(),
         exports: Vec::new(),
         ack_deadline_seconds: sub.ack_deadline_seconds as i32,
         retain_acked_messages: sub.retain_acked_messages,
