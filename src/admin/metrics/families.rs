@@ -39,7 +39,7 @@ fn bridged(meter: &RedisStreamMeter, which: fn(&RedisStreamMeter) -> &AtomicU64)
 }
 
 fn sent(meter: &SubscriptionMeter, which: fn((u64, u64)) -> u64) -> Values {
-    Values::Each(meter.sent_by_type().into_iter().map(|(label, sent)| (label, which(sent) as f64)).collect())
+    Values::Each(meter.sent_by_type().map(|(label, sent)| (label, which(sent) as f64)).collect())
 }
 
 const fn topic(

@@ -3,6 +3,7 @@
 use crate::{
     broker::engine::room::Cost,
     budget::{CHUNK_BYTES, RESPONSE_BYTES, Tier},
+    connector::observer::meters::DeliveryType,
 };
 
 /// About how much of a body that an endpoint does not read is buffered by hyper, TLS and the kernel together.
@@ -18,10 +19,7 @@ pub(crate) struct Profile {
 #[derive(Clone, Copy)]
 pub(crate) enum ConsumerRole {
     /// Hands messages to a recipient, subject to the limits, the delay, the filter and the transforms.
-    Deliver {
-        /// The `delivery_type` in metrics.
-        label: &'static str,
-    },
+    Deliver(DeliveryType),
     /// Defers the messages that are not due, and releases the others. Only the delay applies.
     ReadAhead,
     /// Takes messages as they are stored, to publish them elsewhere. No setting applies.
@@ -54,8 +52,8 @@ impl Recipient {
 }
 
 impl Profile {
-    pub const fn delivering(label: &'static str, cost: Cost) -> Self {
-        Self { role: ConsumerRole::Deliver { label }, cost }
+    pub const fn delivering(by: DeliveryType, cost: Cost) -> Self {
+        Self { role: ConsumerRole::Deliver(by), cost }
     }
 
     pub const fn forwarding(cost: Cost) -> Self {
@@ -65,10 +63,10 @@ impl Profile {
 
 impl ConsumerRole {
     pub fn delivers(self) -> bool {
-        matches!(self, Self::Deliver { .. })
+        matches!(self, Self::Deliver(_))
     }
 
     pub fn defers(self) -> bool {
-        matches!(self, Self::Deliver { .. } | Self::ReadAhead)
+        matches!(self, Self::Deliver(_) | Self::ReadAhead)
     }
 }

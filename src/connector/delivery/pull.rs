@@ -21,7 +21,7 @@ use super::{
 use crate::{
     broker::{Kind, Leased, engine::room::Cost},
     budget::Permit,
-    connector::{ConnectorConfig, ConnectorError, SubscriptionEntry},
+    connector::{ConnectorConfig, ConnectorError, SubscriptionEntry, observer::meters::DeliveryType},
     model::{
         SubscriptionName,
         limits::{MAX_PULL_BYTES, MAX_PULL_MESSAGES},
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Over REST, a message is briefly in memory as protobuf and as JSON.
-pub(super) static PULL: Profile = Profile::delivering("pull", Cost { copies: 3, per_message: 512 });
+pub(super) static PULL: Profile = Profile::delivering(DeliveryType::Pull, Cost { copies: 3, per_message: 512 });
 
 /// How often a call starts over because the broker knows better than what is remembered, before it gives up.
 const MAX_RESTARTS: usize = 8;

@@ -123,10 +123,10 @@ impl Delivery {
 
 impl SubscriptionState {
     pub(super) fn count_sent(&self, profile: &Profile, messages: usize, bytes: usize) {
-        if let ConsumerRole::Deliver { label } = profile.role
+        if let ConsumerRole::Deliver(by) = profile.role
             && messages > 0
         {
-            self.meter.sent_as(label, messages, bytes as u64);
+            self.meter.sent(by, messages, bytes as u64);
             self.traffic.add(self.queue.incarnation, Flow::Delivered, messages);
         }
     }

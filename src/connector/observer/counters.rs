@@ -29,7 +29,7 @@ impl Observer {
         let meter = self.meters.subscriptions.own(&queue.channel)?;
         let expired = self.broker.stats(queue).await.ok().and_then(|stats| stats.expired_leases);
         let counters = [
-            ("sent", meter.sent_by_type().into_iter().map(|(_, (messages, _))| messages).sum::<u64>()),
+            ("sent", meter.sent_by_type().map(|(_, (messages, _))| messages).sum::<u64>()),
             ("acknowledged", meter.acknowledged.load(Relaxed) + meter.pushed_so_far(PushAnswer::Acknowledged)),
             ("nacked", meter.nacked.load(Relaxed)),
             ("extended", meter.extended.load(Relaxed)),

@@ -4,14 +4,14 @@
 //! only the first [`MAX_NAMES`] of each kind have counters of their own, and the rest share one set.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
 };
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
 use crate::{
     broker::Outcome,
@@ -23,18 +23,32 @@ use crate::{
 /// stays below 10 MB.
 pub const MAX_NAMES: usize = 1000;
 
-/// How messages reach a client.
+/// How messages reach their recipient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Delivery {
+pub enum DeliveryType {
     Pull,
     StreamingPull,
     Push,
+    BigQuery,
+    CloudStorage,
+    RedisStream,
 }
 
-impl Delivery {
-    /// Every way, with its label.
-    pub const ALL: [(Self, &'static str); 3] =
-        [(Self::Pull, "pull"), (Self::StreamingPull, "streaming_pull"), (Self::Push, "push")];
+impl DeliveryType {
+    /// Every type, with its label.
+    const ALL: [(Self, &'static str); 6] = [
+        (Self::Pull, "pull"),
+        (Self::StreamingPull, "streaming_pull"),
+        (Self::Push, "push"),
+        (Self::BigQuery, "bigquery"),
+        (Self::CloudStorage, "cloud_storage"),
+        (Self::RedisStream, "redis_stream"),
+    ];
+
+    /// Few subscriptions have the other types, so those get no time series until they are used.
+    fn is_always_reported(self) -> bool {
+        matches!(self, Self::Pull | Self::StreamingPull | Self::Push)
+    }
 }
 
 /// What became of a push request, in Google's classes.
@@ -100,11 +114,8 @@ impl StreamState {
 /// Counters of one subscription.
 #[derive(Debug, Default)]
 pub struct SubscriptionMeter {
-    /// By [`Delivery`].
-    sent_messages: [AtomicU64; Delivery::ALL.len()],
-    sent_bytes: [AtomicU64; Delivery::ALL.len()],
-    /// Messages and bytes of the other delivery types, by label.
-    sent_otherwise: Mutex<BTreeMap<&'static str, (u64, u64)>>,
+    /// Messages and bytes, by [`DeliveryType`].
+    sent: [(AtomicU64, AtomicU64); DeliveryType::ALL.len()],
     /// By [`PushAnswer`].
     pushes: [AtomicU64; PushAnswer::ALL.len()],
     pub push_latency: Histogram,
@@ -133,31 +144,20 @@ pub struct SubscriptionMeter {
 }
 
 impl SubscriptionMeter {
-    /// Counts messages on their way to a client.
-    pub fn sent(&self, by: Delivery, messages: usize, bytes: u64) {
-        add(&self.sent_messages[by as usize], messages as u64);
-        add(&self.sent_bytes[by as usize], bytes);
+    /// Counts messages on their way to a recipient.
+    pub fn sent(&self, by: DeliveryType, messages: usize, bytes: u64) {
+        let (all_messages, all_bytes) = &self.sent[by as usize];
+        add(all_messages, messages as u64);
+        add(all_bytes, bytes);
     }
 
-    /// The same for any delivery type.
-    pub(crate) fn sent_as(&self, label: &'static str, messages: usize, bytes: u64) {
-        if let Some((by, _)) = Delivery::ALL.into_iter().find(|(_, known)| *known == label) {
-            return self.sent(by, messages, bytes);
-        }
-        let mut others = self.sent_otherwise.lock();
-        let sent = others.entry(label).or_default();
-        *sent = (sent.0 + messages as u64, sent.1 + bytes);
-    }
-
-    /// Messages and bytes sent so far, by delivery type.
-    pub(crate) fn sent_by_type(&self) -> Vec<(&'static str, (u64, u64))> {
-        let known = Delivery::ALL.map(|(by, label)| (label, self.sent_so_far(by)));
-        known.into_iter().chain(self.sent_otherwise.lock().clone()).collect()
-    }
-
-    /// Messages and bytes sent so far.
-    pub fn sent_so_far(&self, by: Delivery) -> (u64, u64) {
-        (self.sent_messages[by as usize].load(Ordering::Relaxed), self.sent_bytes[by as usize].load(Ordering::Relaxed))
+    /// Messages and bytes sent so far, by the label of the delivery type.
+    pub(crate) fn sent_by_type(&self) -> impl Iterator<Item = (&'static str, (u64, u64))> {
+        DeliveryType::ALL.into_iter().filter_map(|(by, label)| {
+            let (messages, bytes) = &self.sent[by as usize];
+            let (messages, bytes) = (messages.load(Ordering::Relaxed), bytes.load(Ordering::Relaxed));
+            (messages > 0 || by.is_always_reported()).then_some((label, (messages, bytes)))
+        })
     }
 
     /// Counts one answered push request.
@@ -347,6 +347,16 @@ mod tests {
         assert_eq!(count(), [0, 0, 1]);
         drop(stream);
         assert_eq!(count(), [0, 0, 0]);
+    }
+
+    #[test]
+    fn exports_and_redis_streams_are_reported_only_after_they_have_sent_a_message() {
+        let meter = SubscriptionMeter::default();
+        meter.sent(DeliveryType::Push, 1, 10);
+        meter.sent(DeliveryType::CloudStorage, 2, 20);
+
+        let expected = [("pull", (0, 0)), ("streaming_pull", (0, 0)), ("push", (1, 10)), ("cloud_storage", (2, 20))];
+        assert_eq!(Vec::from_iter(meter.sent_by_type()), expected);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::{
             subscription_state::SubscriptionState,
         },
         export::is_cutover_record,
-        observer::activity::Registration,
+        observer::{activity::Registration, meters::DeliveryType},
         resources::export_status::Status,
     },
     model::{
@@ -51,8 +51,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 const REPORT_INTERVAL_MS: u64 = 30_000;
 const TOUCH_INTERVAL: Duration = Duration::from_secs(3600);
 /// A message is in memory as it was read and as it is encoded. A row has binary data in hexadecimal, and is copied for sending.
-const FILE_PROFILE: Profile = Profile::delivering("cloud_storage", Cost { copies: 2, per_message: 512 });
-const ROW_PROFILE: Profile = Profile::delivering("bigquery", Cost { copies: 4, per_message: 512 });
+const FILE_PROFILE: Profile = Profile::delivering(DeliveryType::CloudStorage, Cost { copies: 2, per_message: 512 });
+const ROW_PROFILE: Profile = Profile::delivering(DeliveryType::BigQuery, Cost { copies: 4, per_message: 512 });
 
 pub(super) struct Exporter<const FILES: bool> {
     exports: Arc<Exports>,

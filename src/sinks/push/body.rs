@@ -67,11 +67,12 @@ mod tests {
                 consumer::{Consumer, Found, Wanted},
                 profile::Profile,
             },
+            observer::meters::DeliveryType,
             rig::Rig,
         },
     };
 
-    static PROFILE: Profile = Profile::delivering("push", Cost { copies: 1, per_message: 1 });
+    static PROFILE: Profile = Profile::delivering(DeliveryType::Push, Cost { copies: 1, per_message: 1 });
 
     /// What an endpoint receives of a request whose connection is ready after `delay`. The lease lasts ten seconds.
     async fn received(text: &'static str, delay: Duration) -> String {

@@ -29,7 +29,7 @@ use crate::{
         },
         observer::{
             activity::{CONNECT_ERROR, Registration},
-            meters::PushAnswer,
+            meters::{DeliveryType, PushAnswer},
             traces::facts,
         },
     },
@@ -116,7 +116,7 @@ fn timeout(entry: &SubscriptionEntry) -> Duration {
 
 impl Sink for Endpoint {
     /// A message is briefly in memory as it was read and, in base64, as JSON.
-    const PROFILE: &'static Profile = &Profile::delivering("push", Cost { copies: 3, per_message: REQUEST_BYTES });
+    const PROFILE: &'static Profile = &Profile::delivering(DeliveryType::Push, Cost { copies: 3, per_message: REQUEST_BYTES });
 
     fn serves(_: &ConnectorConfig, entry: &SubscriptionEntry) -> bool {
         is_pushed(&entry.subscription)

@@ -34,6 +34,7 @@ use crate::{
             sink::{Limits, SerialSink, Supply},
             subscription_state::SubscriptionState,
         },
+        observer::meters::DeliveryType,
     },
     rules::flow_control::fitting,
 };
@@ -70,7 +71,7 @@ fn is_leased(peeked: &Peeked) -> bool {
 
 impl SerialSink for Outbound {
     /// A message is in memory as it was read, as an entry, and in the command that appends it.
-    const PROFILE: &'static Profile = &Profile::delivering("redis_stream", Cost { copies: 3, per_message: 512 });
+    const PROFILE: &'static Profile = &Profile::delivering(DeliveryType::RedisStream, Cost { copies: 3, per_message: 512 });
 
     fn serves(options: &ConnectorConfig, entry: &SubscriptionEntry) -> bool {
         options.is_bridged(&entry.subscription)

@@ -13,6 +13,7 @@ use crate::{
         Connector,
         delivery::profile::Profile,
         draft::{SubscriptionDraft, TopicDraft},
+        observer::meters::DeliveryType,
         rig::eventually,
     },
     model::EncodedMessage,
@@ -30,7 +31,7 @@ struct Destination {
 }
 
 impl Sink for Arc<Destination> {
-    const PROFILE: &'static Profile = &Profile::delivering("push", Cost { copies: 3, per_message: 32 << 10 });
+    const PROFILE: &'static Profile = &Profile::delivering(DeliveryType::Push, Cost { copies: 3, per_message: 32 << 10 });
 
     fn serves(_: &ConnectorConfig, _: &SubscriptionEntry) -> bool {
         true

@@ -29,7 +29,7 @@ use crate::{
         },
         observer::{
             activity::{Client, Registration},
-            meters::{StreamGauge, StreamState},
+            meters::{DeliveryType, StreamGauge, StreamState},
         },
     },
     model::meter::add,
@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// A message is briefly in memory as it was read and as it is encoded.
-static STREAM: Profile = Profile::delivering("streaming_pull", Cost { copies: 2, per_message: 512 });
+static STREAM: Profile = Profile::delivering(DeliveryType::StreamingPull, Cost { copies: 2, per_message: 512 });
 
 /// How often a stream looks up a subscription whose queue is said to be gone, before it ends.
 const MAX_GONE: u32 = 8;

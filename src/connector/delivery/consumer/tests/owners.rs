@@ -24,12 +24,13 @@ use crate::{
             profile::{Profile, Recipient},
             sink::{Limits, SerialSink, Supply},
         },
+        observer::meters::DeliveryType,
     },
     model::SubscriptionName,
 };
 
-const STREAM: Profile = Profile::delivering("streaming_pull", Cost { copies: 2, per_message: 512 });
-pub const PUSH: Profile = Profile::delivering("push", Cost { copies: 3, per_message: 32 << 10 });
+const STREAM: Profile = Profile::delivering(DeliveryType::StreamingPull, Cost { copies: 2, per_message: 512 });
+pub const PUSH: Profile = Profile::delivering(DeliveryType::Push, Cost { copies: 3, per_message: 32 << 10 });
 pub const WANTED: Wanted = Wanted { messages: 100, bytes: 10 << 20, deadline_ms: 3_600_000, max_inflight: 1000 };
 
 #[derive(Clone, Copy)]

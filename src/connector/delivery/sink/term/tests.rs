@@ -15,13 +15,14 @@ use crate::{
             profile::Profile,
             sink::{Limits, SerialSink, Sink, Supply},
         },
+        observer::meters::DeliveryType,
         rig::{Rig, eventually},
     },
     model::{EncodedMessage, SubscriptionName},
 };
 
 const LEASE: Duration = Duration::from_secs(30);
-const PROFILE: Profile = Profile::delivering("push", Cost { copies: 1, per_message: 1 });
+const PROFILE: Profile = Profile::delivering(DeliveryType::Push, Cost { copies: 1, per_message: 1 });
 
 /// As a serial sink, it keeps messages until it has three.
 struct Destination {
