@@ -199,6 +199,19 @@ impl Connector {
         &self.options
     }
 
+    /// The node's memory budget and worker slots.
+    pub(crate) fn pools(&self) -> &Arc<Pools> {
+        &self.resources.pools
+    }
+
+    pub(crate) fn audit_log(&self) -> AuditLog {
+        self.resources.audit_log.clone()
+    }
+
+    pub(crate) fn keyring(&self) -> &Arc<Keyring> {
+        &self.resources.keyring
+    }
+
     /// The tracer, where spans are recorded.
     pub(crate) fn tracer(&self) -> Option<&Tracer> {
         self.resources.tracer.as_deref()

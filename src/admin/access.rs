@@ -196,7 +196,7 @@ impl Access {
     /// `record` is that of the redrive.
     pub(crate) fn redriver(&self, connector: &Connector, record: &Record) -> Box<dyn Redriver> {
         let record = record.clone().with_outcome(Code::Ok, "");
-        Box::new(Redriving { access: self.clone(), log: connector.resources.audit_log(), record })
+        Box::new(Redriving { access: self.clone(), log: connector.audit_log(), record })
     }
 
     /// Decodes a message if the caller may read its schema. A publisher can name any schema in the attributes.

@@ -64,7 +64,7 @@ impl ActivityQuery {
         if let Some(permission) = permission {
             access.require(permission, resource).await?;
         }
-        let Some(subscription) = connector.resources.audit_log().subscription() else {
+        let Some(subscription) = connector.audit_log().subscription() else {
             let text = "Audit records are only in the nodes' logs. Set CONNECTORS_GCP_AUDIT_TOPIC to list them here.";
             return Err(Failure::new(StatusCode::NOT_FOUND, text));
         };

@@ -273,7 +273,7 @@ impl Undoer<'_> {
 
         let mut entry = (self.record)((method::DISCARD_UNDO, "discard"), &record.change.resource_name);
         entry.backlog = record.change.backlog;
-        let pending = self.connector.resources.audit_log().begin(entry);
+        let pending = self.connector.audit_log().begin(entry);
 
         let removed = self.connector.resources.discard_change(&record.change).await;
         let removed = removed.and_then(|is_removed| if is_removed { Ok(()) } else { Err(ConnectorError::Contended) });
@@ -316,7 +316,7 @@ impl Undoer<'_> {
             return job.clone();
         }
 
-        let log = self.connector.resources.audit_log();
+        let log = self.connector.audit_log();
         let pending: Vec<_> =
             plan.steps.iter().map(|step| log.begin((self.record)((method::UNDO, "undo"), step.target.name()))).collect();
         let changes: Vec<_> = plan.steps.iter().map(|step| Listed::from(&step.record.change)).collect();

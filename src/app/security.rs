@@ -58,7 +58,7 @@ impl Security {
     /// # Errors
     /// When the policies can't be read any more.
     pub async fn start(&self, connector: &Arc<Connector>) -> Result<Gate, Error> {
-        self.authenticator.use_keyring(connector.resources.keyring.clone());
+        self.authenticator.use_keyring(connector.keyring().clone());
         // Before the file is read, so that no later change is missed.
         let watched = Watched::new([self.options.policy_file.clone()]);
         let guard = Guard::new(&self.options, self.authenticator.clone(), served_projects(&self.options)?, connector.clone());
@@ -140,7 +140,7 @@ async fn follow_policies(watched: Watched, options: AuthConfig, guard: Arc<Guard
         let record = record.with_fields(&guard.policies().changed_quotas(&policies));
 
         guard.replace_projects(policies);
-        guard.connector.resources.audit_log().record(&record);
+        guard.connector.audit_log().record(&record);
         tracing::info!("reloaded the policy file");
         Ok(())
     };

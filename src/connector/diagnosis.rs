@@ -352,7 +352,7 @@ impl Diagnostics {
     }
 
     fn retains_audit_records(&self, name: &SubscriptionName) -> bool {
-        name.id() == crate::audit::SUBSCRIPTION_ID && self.resources.audit_log().subscription().as_ref() == Some(name)
+        name.id() == crate::audit::SUBSCRIPTION_ID && self.resources.audit_log.subscription().as_ref() == Some(name)
     }
 
     /// Lists a subscription's consumers on all nodes.

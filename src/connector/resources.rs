@@ -60,15 +60,15 @@ fn check_version(expected: Option<u64>, found: u64) -> Result<(), ConnectorError
 pub(crate) struct Resources {
     pub broker: Arc<dyn Engine>,
     pub(super) options: Arc<ConnectorConfig>,
-    pub pools: Arc<Pools>,
-    pub tracer: Option<Arc<Tracer>>,
-    pub keyring: Arc<Keyring>,
+    pub(super) pools: Arc<Pools>,
+    pub(super) tracer: Option<Arc<Tracer>>,
+    pub(super) keyring: Arc<Keyring>,
     pub(super) catalog: Arc<Catalog>,
     transforms: Arc<Transforms>,
     observer: Arc<Observer>,
     custom_roles: Mutex<CustomRoles>,
     pub(super) expiry_requests: ExpiryRequests,
-    audit_log: AuditLog,
+    pub(super) audit_log: AuditLog,
     destinations: Option<Arc<dyn Destinations>>,
 }
 

@@ -61,6 +61,7 @@ pub(crate) struct Exports {
 struct Job<'a> {
     exports: &'a Exports,
     resources: &'a Resources,
+    pools: &'a Pools,
     subscription: &'a Subscription,
     export: &'a Export,
     stop: &'a CancellationToken,
@@ -106,10 +107,10 @@ impl Exports {
 
 #[async_trait]
 impl Destinations for Exports {
-    async fn check(&self, resources: &Resources, stored: &Stored, is_new: bool) -> Result<Status, Fault> {
+    async fn check(&self, resources: &Resources, pools: &Pools, stored: &Stored, is_new: bool) -> Result<Status, Fault> {
         let Stored { subscription, export, .. } = stored;
         let stop = CancellationToken::new();
-        let job = Job { exports: self, resources, subscription, export, stop: &stop };
+        let job = Job { exports: self, resources, pools, subscription, export, stop: &stop };
         if self.is_started.load(Relaxed) {
             return job.check(&mut History::default(), is_new).await.map(|()| Status::default());
         }
@@ -175,7 +176,7 @@ impl Job<'_> {
 
     /// Runs CPU-bound work on another thread.
     async fn encode<T: Send + 'static>(self, work: impl FnOnce() -> Result<T, Fault> + Send + 'static) -> Result<T, Fault> {
-        run_encoder(&self.resources.pools, self.subscription.name.project(), work).await
+        run_encoder(self.pools, self.subscription.name.project(), work).await
     }
 }
 

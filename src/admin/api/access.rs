@@ -77,7 +77,7 @@ impl FromRequestParts<Arc<Admin>> for Viewer {
 impl Viewer {
     /// Starts an audit record.
     pub fn audit(&self, action: Action, resource: &str) -> Pending {
-        self.connector.resources.audit_log().begin(audit::record(self.operator.as_ref(), self.peer, action, resource))
+        self.connector.audit_log().begin(audit::record(self.operator.as_ref(), self.peer, action, resource))
     }
 }
 

@@ -35,7 +35,7 @@ const COPIES: usize = 3;
 
 pub(super) async fn step(State(admin): State<Arc<Admin>>, caller: Authorized, body: Body) -> Result<Json<Value>, ApiError> {
     let length = body.size_hint().upper().unwrap_or(u64::MAX).min(MAX_REQUEST_BYTES as u64) as usize;
-    let permit = caller.connector.resources.pools.requests.account(ACTION).in_tier(Tier::Long).acquire(COPIES * length).await;
+    let permit = caller.connector.pools().requests.account(ACTION).in_tier(Tier::Long).acquire(COPIES * length).await;
 
     let Ok(Ok(body)) = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, length)).await else {
         return Err(ApiError::bad(format!("The request is incomplete, or larger than {MAX_REQUEST_BYTES} bytes.")));

@@ -6,7 +6,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Resources;
 use crate::{
-    audit::{self, Actor, AuditLog, Record, method},
+    audit::{self, Actor, Record, method},
     connector::ConnectorError,
     model::SubscriptionName,
     rules::controls::Controls,
@@ -16,10 +16,6 @@ use crate::{
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Resources {
-    pub(crate) fn audit_log(&self) -> AuditLog {
-        self.audit_log.clone()
-    }
-
     /// Whether the subscription that a request is about to update is paused. `None` for other requests.
     pub(crate) async fn is_paused_before(&self, record: &Record) -> Option<bool> {
         let name = SubscriptionName::parse(record.resource()).ok().filter(|_| record.method == method::UPDATE_SUBSCRIPTION)?;

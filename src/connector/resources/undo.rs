@@ -86,7 +86,7 @@ impl Resources {
     fn record_loss(&self, change: &RecordedChange, reason: &str) {
         let mut entry = audit::Record::new(Actor::system("undo"), method::DISCARD_UNDO, &change.resource_name);
         entry.backlog = change.backlog;
-        self.audit_log().record(&entry.with_outcome(Code::Ok, reason));
+        self.audit_log.record(&entry.with_outcome(Code::Ok, reason));
     }
 
     /// The whole record as it is now.

@@ -147,7 +147,7 @@ async fn reserve_memory(connector: &Connector, group: &[Selector<'_>]) -> impl S
     let kept_bytes: u64 = group.iter().map(|selector| selector.record.change.bytes()).sum();
     let address_bytes = MAX_PUBLISH_MESSAGES * RECIPIENT_BYTES * (group.len() - 1);
 
-    let account = connector.resources.pools.requests.account(group[0].record.change.resource_name.as_str());
+    let account = connector.pools().requests.account(group[0].record.change.resource_name.as_str());
     account.in_tier(Tier::Long).acquire(COPIES * BATCH_BYTES.min(kept_bytes as usize) + address_bytes).await
 }
 

@@ -247,7 +247,14 @@ impl<const FILES: bool> Exporter<FILES> {
 
     fn job<'a>(&'a self, entry: &'a SubscriptionEntry) -> Job<'a> {
         let SubscriptionEntry { subscription, export, .. } = entry;
-        Job { exports: &self.exports, resources: &self.connector.resources, subscription, export, stop: &self.stop }
+        Job {
+            exports: &self.exports,
+            resources: &self.connector.resources,
+            pools: self.connector.pools(),
+            subscription,
+            export,
+            stop: &self.stop,
+        }
     }
 
     fn max_kept(&self) -> usize {

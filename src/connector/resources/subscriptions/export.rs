@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::Stored;
 use crate::{
     broker::Findings,
+    budget::Pools,
     connector::{
         ConnectorError,
         draft::SubscriptionDraft,
@@ -29,7 +30,7 @@ const CLOUD_STORAGE: &str = "cloud_storage_config";
 pub(crate) trait Destinations: Send + Sync {
     /// Whether the subscription could be exported now. A database that `is_new` to it must also be durable. Returns the status
     /// that the export starts with.
-    async fn check(&self, resources: &Resources, stored: &Stored, is_new: bool) -> Result<Status, Fault>;
+    async fn check(&self, resources: &Resources, pools: &Pools, stored: &Stored, is_new: bool) -> Result<Status, Fault>;
 
     /// The durability of the databases that this node's exports write to.
     fn findings(&self) -> Vec<Findings>;
@@ -40,7 +41,7 @@ pub(crate) struct AnyDestination;
 
 #[async_trait]
 impl Destinations for AnyDestination {
-    async fn check(&self, _: &Resources, _: &Stored, _: bool) -> Result<Status, Fault> {
+    async fn check(&self, _: &Resources, _: &Pools, _: &Stored, _: bool) -> Result<Status, Fault> {
         Ok(Status::default())
     }
 
@@ -103,7 +104,7 @@ impl Resources {
     pub(super) async fn check_destination(&self, stored: &Stored) -> Result<Status, ConnectorError> {
         let checked = match &self.destinations {
             _ if stored.export.is_none() => Ok(Status::default()),
-            Some(destinations) => destinations.check(self, stored, self.has_new_dataset(stored).await?).await,
+            Some(destinations) => destinations.check(self, &self.pools, stored, self.has_new_dataset(stored).await?).await,
             None => Err(FaultKind::Unmapped.because("this node has no EXPORTS_FILE")),
         };
         match checked {
