@@ -1,6 +1,7 @@
 //! `landline init`: writes a directory with the files of a secured installation.
 //!
-//! The first run creates the files, and records its flags. A later run adds keys or renews the certificate. The files that the
+//! The first run creates the files, and records its flags. A later run adds keys, renews the certificate or [adds a database](growth).
+//! The files that the
 //! nodes reload, which are the certificate, the public keys and the policy, are the same on Kubernetes and on a host.
 //!
 //! The directory is kept in version control without its secrets. Whatever is committed can be applied and [checked](review) in a
@@ -15,8 +16,10 @@ mod connection;
 mod convert;
 mod database;
 mod directory;
+mod edit;
 mod error;
 mod gitignore;
+mod growth;
 mod host;
 mod kubernetes;
 mod kustomization;
@@ -70,6 +73,10 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
 
     let directory = Directory::lock(&common.directory)?;
     let setup = Setup::read(&common.directory)?;
+    if growth::is_requested(&directory, &setup, &given, !accounts.is_empty()) {
+        let has_other_task = !accounts.is_empty() || common.expires_in.is_some() || common.convert;
+        return if has_other_task { Err(InitError::ConversionWithOtherTask) } else { growth::run(&directory, setup, &given) };
+    }
     setup.check_unchanged(&given)?;
 
     if common.convert {

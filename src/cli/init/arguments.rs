@@ -115,7 +115,7 @@ pub(crate) struct Site {
     #[arg(long, value_name = "EMAIL", value_parser = parse_email)]
     pub admin: Option<String>,
 
-    /// Store messages on these PostgreSQL servers, separated by commas; by default the broker is embedded
+    /// Store messages on these PostgreSQL servers, separated by commas, instead of the embedded broker; converts an existing directory
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_server)]
     pub postgres: Vec<(String, u16)>,
 

@@ -16,14 +16,43 @@ pub(super) const URL: &str = "broker-url";
 pub(super) const CA: &str = "postgres-ca.crt";
 pub(super) const MAX_SIZE: &str = "80GB";
 
-const SCRIPT: &str = "database.sql";
+pub(super) const SCRIPT: &str = "database.sql";
 
 pub(super) fn files(setup: &Setup) -> Result<Vec<NewFile>, InitError> {
     if setup.site.postgres.is_empty() {
         return Ok(Vec::new());
     }
 
-    let password = random_password();
+    files_with(setup, &random_password())
+}
+
+/// The same for a directory in which an earlier run may have written them. Their password stays, because the role may have it by now.
+pub(super) fn files_for_existing(directory: &Directory, setup: &Setup) -> Result<Vec<NewFile>, InitError> {
+    let foreign = |name: &str| InitError::Exists(directory.join(name));
+    let password = if directory.has(URL) {
+        let url = directory.read(URL)?;
+        let password = split_url(&url).and_then(|parts| parts.credentials.strip_prefix("landline:"));
+        password.filter(|text| text.bytes().all(|byte| byte.is_ascii_alphanumeric())).ok_or_else(|| foreign(URL))?.to_owned()
+    } else {
+        random_password()
+    };
+
+    let mut files = files_with(setup, &password)?;
+    for file in files.iter_mut().filter(|file| file.name != URL && directory.has(&file.name)) {
+        let existing = directory.read(&file.name)?;
+        let is_ours = if file.name == SCRIPT { existing.contains(&password) } else { existing.trim() == file.content.trim() };
+        if !is_ours {
+            return Err(foreign(&file.name));
+        }
+        file.content = existing;
+    }
+
+    // The next run finds the password in the URL, so that file is written first.
+    files.sort_by_key(|file| file.name != URL);
+    Ok(files)
+}
+
+fn files_with(setup: &Setup, password: &str) -> Result<Vec<NewFile>, InitError> {
     let script = format!(
         "\\set ON_ERROR_STOP on
 CREATE ROLE landline LOGIN PASSWORD '{password}';
@@ -122,7 +151,7 @@ pub(super) fn url(setup: &Setup, password: &str) -> String {
 }
 
 /// One address may be a managed service, whose replication a node cannot see and would wait for in vain.
-fn has_standbys(setup: &Setup) -> bool {
+pub(super) fn has_standbys(setup: &Setup) -> bool {
     setup.site.postgres.len() > 1
 }
 

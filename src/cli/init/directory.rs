@@ -3,7 +3,7 @@
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
     io::{self, ErrorKind, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
@@ -16,7 +16,7 @@ pub(super) struct NewFile {
     pub name: String,
     pub purpose: String,
     pub is_secret: bool,
-    content: String,
+    pub content: String,
 }
 
 impl NewFile {
@@ -117,6 +117,22 @@ impl Directory {
         let path = self.join(name);
         staged.persist(&path).map_err(|failure| InitError::File(path, failure.error))?;
         self.sync()
+    }
+
+    /// Creates or replaces a file atomically.
+    pub fn replace(&self, file: &NewFile) -> Result<(), InitError> {
+        if self.has(&file.name) && !file.is_secret {
+            return self.commit(&file.name, self.stage(&file.name, &file.content)?);
+        }
+
+        let staged = self.stage_secret(&file.name, &file.content)?;
+        if !file.is_secret {
+            staged
+                .as_file()
+                .set_permissions(fs::Permissions::from_mode(0o644))
+                .map_err(InitError::file(&self.join(&file.name)))?;
+        }
+        self.commit(&file.name, staged)
     }
 
     /// Copies a file to its name followed by the first unused number. Returns that name.

@@ -21,6 +21,8 @@ pub(crate) enum InitError {
     Setting,
     #[error("--expires-in applies only to the keys of --app and --team; to renew the certificate, leave it out")]
     LifetimeWithoutKey,
+    #[error("--postgres converts this directory, so nothing was changed; add keys or use --convert in a separate run")]
+    ConversionWithOtherTask,
     #[error("--admin-url applies only to the database")]
     UnusedAdminUrl,
     #[error("this would print a secret on the terminal, so nothing was changed; add `| kubectl replace -f -`")]
@@ -103,6 +105,7 @@ impl InitError {
                 | Self::OtherPlatform(_)
                 | Self::Setting
                 | Self::LifetimeWithoutKey
+                | Self::ConversionWithOtherTask
                 | Self::UnusedAdminUrl
                 | Self::Terminal
                 | Self::MissingChart

@@ -117,7 +117,7 @@ admin_tls_key_file: /etc/landline/tls.key
     )
 }
 
-fn broker(setup: &Setup) -> String {
+pub(super) fn broker(setup: &Setup) -> String {
     if setup.site.postgres.is_empty() {
         return "broker_url: embedded:/var/lib/landline/data\n".to_owned();
     }

@@ -151,7 +151,9 @@ backup: {{enabled: true, schedule: "0 3 * * *", keep: 7, persistence: {{size: 10
         endpoint = yaml(setup.endpoint()),
         admins = yaml(vec![format!("serviceAccount:{}", setup.admin_email())]),
         hosts = yaml(console_hosts(setup, cluster)),
-        egress = other_database_ports(setup),
+        egress = other_database_ports(setup)
+            .map(|rule| format!("  extraEgress: [{rule}]  # the other database servers\n"))
+            .unwrap_or_default(),
     )
 }
 
@@ -174,7 +176,7 @@ fn image(reference: &str) -> String {
     format!("image: {}\n", yaml(fields))
 }
 
-fn postgres(setup: &Setup, cluster: &Cluster) -> String {
+pub(super) fn postgres(setup: &Setup, cluster: &Cluster) -> String {
     let port = setup.site.postgres.first().map(|(_, port)| *port).unwrap_or_default();
     let ca = match setup.site.postgres_ca_file {
         Some(_) => format!("    sslrootcert: /etc/postgres-ca/{}\n", database::CA),
@@ -196,16 +198,16 @@ postgres:
     )
 }
 
-/// `postgres.port` opens only the first server's port in the network policy.
-fn other_database_ports(setup: &Setup) -> String {
-    let Some(((_, first), others)) = setup.site.postgres.split_first() else { return String::new() };
+/// `postgres.port` opens only the first server's port in the network policy. Returns the rule for the others.
+pub(super) fn other_database_ports(setup: &Setup) -> Option<String> {
+    let ((_, first), others) = setup.site.postgres.split_first()?;
     let ports: BTreeSet<_> = others.iter().map(|(_, port)| port).filter(|port| *port != first).collect();
     if ports.is_empty() {
-        return String::new();
+        return None;
     }
 
     let ports: Vec<_> = ports.iter().map(|port| format!("{{port: {port}, protocol: TCP}}")).collect();
-    format!("  extraEgress: [{{ports: [{}]}}]  # the other database servers\n", ports.join(", "))
+    Some(format!("{{ports: [{}]}}", ports.join(", ")))
 }
 
 fn certificate(setup: &Setup, cluster: &Cluster, kind: &str, issuer: &str) -> String {

@@ -21,7 +21,7 @@ pub(super) const NAME: &str = "kustomization.yaml";
 /// with the `kubectl create` of the installation.
 pub(super) const APPLY: &str = "kubectl apply -k . --server-side --force-conflicts";
 pub(super) const SECRETS: &str = "secretGenerator";
-const CONFIG_MAPS: &str = "configMapGenerator";
+pub(super) const CONFIG_MAPS: &str = "configMapGenerator";
 
 pub(super) const HEADING: &str =
     "# kubectl or a controller applies these files, none of which is secret. For the secrets, see `landline secrets`.";
