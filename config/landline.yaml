@@ -98,6 +98,10 @@ broker_url: "embedded:./data"
 # Values: the path of a file, or empty
 broker_url_file: ""
 
+# Data directory of the embedded broker that `landline move` copies to BROKER_URL. A node is not ready until then.
+# Values: the path of a directory, or empty
+move_from: ""
+
 # What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL). Redis replicas are awaited unless this is none. If unset, the embedded broker syncs, and a node rejects a Redis or PostgreSQL on which one failure would lose messages; fsync rejects any server that does not sync every write.
 # Values: none, fsync or replicas:N (N from 1 to 16)
 durability: ""

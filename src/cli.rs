@@ -25,6 +25,7 @@ pub mod keys;
 pub mod mirror;
 mod operate;
 mod pubsub;
+mod relocate;
 pub mod repair;
 pub mod reset;
 pub mod serve;

@@ -5,6 +5,7 @@ mod catalog;
 mod export;
 mod item;
 pub(crate) mod partial;
+mod relocation;
 mod restore;
 mod target;
 pub(crate) mod undo;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
     export::export,
+    relocation::{relocate, require_moved},
     restore::{Restored, rehearse, restore},
 };
 use crate::{

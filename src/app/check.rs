@@ -68,5 +68,6 @@ fn warn_of_references(undefined: BTreeSet<String>) {
 async fn empty_node(config: &Config) -> Result<Core, Error> {
     let mut empty = Config { preload: Default::default(), ..config.clone() };
     empty.broker.address = BrokerAddress::Memory;
+    empty.broker.move_from.clear();
     start::open(&empty, &start::Context::default()).await
 }

@@ -51,6 +51,9 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
     // The emulator's clock jumps on request, and the leases that this ends must expire.
     let expects_service = !config.connector.emulator;
     let broker = engine.open(&factory::Options { expects_service, ..config.engine_options() }).await?;
+    if !config.broker.move_from.as_os_str().is_empty() {
+        crate::recovery::require_moved(broker.as_ref(), &config.broker.move_from).await?;
+    }
     let max_life_ms = u64::from(config.connector.max_ack_extension_seconds) * 1000;
     let pulse = if expects_service { Some(Pulse::read(broker.clone(), max_life_ms).await.map_err(broker_error)?) } else { None };
     rejected_chains::check(broker.as_ref(), &context.tls).await?;

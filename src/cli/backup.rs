@@ -182,7 +182,7 @@ impl From<AdminSetupError> for Error {
     }
 }
 
-fn runtime() -> io::Result<Runtime> {
+pub(super) fn runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()
 }
 
@@ -196,7 +196,7 @@ fn progress(label: &'static str, length: Option<u64>) -> ProgressBar {
     bar.with_style(style).with_message(label).with_finish(ProgressFinish::AndClear)
 }
 
-async fn open(settings: &Config) -> Result<Arc<dyn Engine>, EngineError> {
+pub(super) async fn open(settings: &Config) -> Result<Arc<dyn Engine>, EngineError> {
     let engine = settings.broker.engine();
     if !engine.is_external() && engine.data_directory().is_none() {
         return Err(EngineError::Unavailable("BROKER_URL is memory:, which exists only inside a node".into()));

@@ -30,6 +30,7 @@ use super::{
         undo::Undo,
     },
     pubsub::Invocation,
+    relocate::{self, Move},
     repair::{self, Repair, Verify},
     reset::{self, Reset},
     serve::{self, Serve},
@@ -77,6 +78,8 @@ pub(crate) enum Command {
     Backup(Backup),
     /// Load an archive into the empty broker at BROKER_URL, or a part of it into a running deployment
     Restore(Restore),
+    /// Move the embedded broker's data from MOVE_FROM to the empty broker at BROKER_URL, once its node has stopped
+    Move(Move),
     /// Undo a recent purge, detach or deletion, or list those that can be undone; requires UNDO_WINDOW on the nodes
     Undo(Undo),
     /// Run a replacement for Google's Pub/Sub emulator, without authentication
@@ -130,6 +133,7 @@ impl Command {
             Self::Floor => app::floor::serve_until_signal(&node_settings()?.config).map(succeeded)?,
             Self::Backup(flags) => backup::backup(flags, sources).map(succeeded)?,
             Self::Restore(flags) => backup::restore(flags, sources).map(succeeded)?,
+            Self::Move(flags) => relocate::run(flags, &sources.for_tool()?).map(succeeded)?,
             Self::Undo(flags) => operate::run(flags, &sources.for_tool()?)?,
             Self::Emulator(flags) => emulator::run(flags, sources).map(succeeded)?,
             Self::Diagnose(flags) => operate::run(flags, &sources.for_tool()?)?,

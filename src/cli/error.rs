@@ -76,6 +76,8 @@ pub(crate) enum CommandError {
     Inspect(#[from] InspectError),
     #[error("mirror: {0}")]
     Mirror(String),
+    #[error("move: {0}")]
+    Move(#[source] recovery::Error),
     #[error("AUTH_KEYS_FILE is required with this broker: set it to the file that stores the public keys")]
     NoKeysFile,
     #[error("{}{source}", resource.as_ref().map(|name| format!("{name}: ")).unwrap_or_default())]

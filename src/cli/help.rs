@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Troubleshoot", &["diagnose", "peek", "tail", "redrive", "inspect"]),
     ("Review", &["audit", "access"]),
     ("Back up and repair", &["backup", "restore", "undo", "verify", "repair"]),
-    ("Migrate", &["import", "mirror", "cutover", "share-payloads"]),
+    ("Migrate", &["import", "mirror", "cutover", "move", "share-payloads"]),
     ("Other", &["completions", "bench"]),
 ];
 

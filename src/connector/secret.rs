@@ -1,13 +1,14 @@
 //! The cluster's secret: keys the MACs of ack ids and page tokens, the same on every node of one store.
 
 mod keyring;
+mod seal;
 
 use std::fmt;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rand::TryRngCore;
 
-pub(crate) use self::keyring::Keyring;
+pub(crate) use self::{keyring::Keyring, seal::Seal};
 use super::{
     ConnectorError,
     cluster::records::{self, ABSENT, SECRET},
@@ -19,11 +20,16 @@ use crate::broker::{Engine, EngineError, Kind, Record};
 pub(crate) const RESTORING: &[u8] = br#"{"format":1,"restoring":true}"#;
 const SECRET_BYTES: usize = 32;
 
-/// Fails if the secret's record marks an unfinished restore.
+/// Fails if the secret's record marks an unfinished restore, or data that has moved away.
 pub(crate) fn check_restored(found: &Record) -> Result<(), ConnectorError> {
     if found.body == RESTORING {
         return Err(ConnectorError::Unavailable(
             "a restore is in progress or was interrupted; wait for it or run landline restore again".into(),
+        ));
+    }
+    if Seal::read(found).is_some() {
+        return Err(ConnectorError::Unavailable(
+            "`landline move` has moved this directory's data to another broker; set BROKER_URL to that broker".into(),
         ));
     }
     Ok(())

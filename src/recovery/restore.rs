@@ -39,7 +39,10 @@ pub(crate) async fn restore(
 ) -> Result<Restored, Error> {
     let source = Source::open(archive, broker.now_ms(), pauses).await?;
     let mut target = Target::claim(broker).await?;
-    let result = copy(source, &mut target).await;
+    let result = match copy(source, &mut target).await {
+        Ok(restored) => target.commit().await.map(|()| restored).map_err(Error::from),
+        failed => failed,
+    };
     // Another restore causes all kinds of errors in this one.
     if result.is_err()
         && let Err(cause @ Error::Rejected(_)) = target.check_claim().await
@@ -49,7 +52,8 @@ pub(crate) async fn restore(
     result.map_err(|error| Error::Incomplete(error.into()))
 }
 
-async fn copy(mut source: Source, target: &mut Target<'_>) -> Result<Restored, Error> {
+/// Does everything but the commit.
+pub(super) async fn copy(mut source: Source, target: &mut Target<'_>) -> Result<Restored, Error> {
     target.clear().await?;
     while let Some((kind, record)) = source.record().await? {
         target.put(kind, record).await?;
@@ -73,7 +77,6 @@ async fn copy(mut source: Source, target: &mut Target<'_>) -> Result<Restored, E
     let restored = source.end().await?;
     target.check_claim().await?;
     data_id::restore(target.broker, restored.summary.data_id).await?;
-    target.commit().await?;
     Ok(restored)
 }
 

@@ -22,8 +22,8 @@ use crate::{
 pub(super) struct Target<'b> {
     pub broker: &'b dyn Engine,
     /// The version of this restore's marker.
-    claim: u64,
-    secret: Option<Bytes>,
+    pub claim: u64,
+    pub secret: Option<Bytes>,
 }
 
 /// Fails if a node renews its heartbeat. The heartbeat of a killed node expires within seconds.

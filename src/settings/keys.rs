@@ -223,6 +223,13 @@ pub static KEYS: &[Key] = &[
         get: |s| s.broker.url_file.display().to_string(),
     },
     Key {
+        name: "MOVE_FROM",
+        range: "the path of a directory, or empty",
+        about: "Data directory of the embedded broker that `landline move` copies to BROKER_URL. A node is not ready until then.",
+        set: |s, v| store(&mut s.broker.move_from, text(v).map(Into::into)),
+        get: |s| s.broker.move_from.display().to_string(),
+    },
+    Key {
         name: "DURABILITY",
         range: "none, fsync or replicas:N (N from 1 to 16)",
         about: "What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL). Redis replicas are awaited unless this is none. If unset, the embedded broker syncs, and a node rejects a Redis or PostgreSQL on which one failure would lose messages; fsync rejects any server that does not sync every write.",

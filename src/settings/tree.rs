@@ -172,6 +172,8 @@ impl Default for AdminConfig {
 pub(crate) struct BrokerConfig {
     pub address: BrokerAddress,
     pub url_file: PathBuf,
+    /// The data directory that must move to this broker before a node serves it; empty if there is none.
+    pub move_from: PathBuf,
     /// `None` leaves the choice to the engine.
     pub durability: Option<Durability>,
     /// An environment variable that names another broker than the default, and the setting that it was probably meant for.
@@ -189,6 +191,7 @@ impl Default for BrokerConfig {
         Self {
             address: BrokerAddress::Embedded("./data".into()),
             url_file: PathBuf::new(),
+            move_from: PathBuf::new(),
             durability: None,
             ignored_choice: None,
         }

@@ -32,6 +32,8 @@ pub enum EngineError {
 impl EngineError {
     /// Occurs in the text of [`Full`](Self::Full) if a publish is too large once it is copied to each subscription.
     pub(crate) const FAN_OUT_CAUSE: &str = "the copies for the topic's subscriptions";
+    /// Occurs in the text of [`Unavailable`](Self::Unavailable) if another process has locked the data directory.
+    pub(crate) const DIRECTORY_IN_USE: &str = " is in use by ";
     /// The embedded log's error has no variant for an unsupported version, and starts the text of `Corrupt` with this instead.
     pub(crate) const UNSUPPORTED_VERSION: &str = "unsupported version: ";
 

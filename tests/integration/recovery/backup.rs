@@ -5,6 +5,7 @@ mod moves;
 mod partial;
 mod pruning;
 mod reading;
+mod relocation;
 mod s3;
 mod sample;
 mod undo;

@@ -19,12 +19,14 @@ macro_rules! system_records {
 }
 
 system_records! {
-    /// The cluster secret, or the marker of a restore that is in progress.
+    /// The cluster secret, the marker of a restore that is in progress, or the seal of data that has moved.
     SECRET = "secret", written_by: "connector::secret", backed_up: true;
     /// The keys that sign the tokens of push requests.
     PUSH_KEYS = "push-keys", written_by: "sinks::push::keys", backed_up: true;
     /// With it, a start after a restore applies the changes that the preload file has had since the backup.
     PRELOAD_PROGRESS = "preload/progress", written_by: "app::preload::progress", backed_up: true;
+    /// The ID of the move that filled the broker. With it, nodes with `MOVE_FROM` also serve a restored copy.
+    MOVE = "move", written_by: "recovery::relocation", backed_up: true;
     /// A random value. It disappears only with the rest of the broker's data.
     PRELOAD_MARKER = "preload", written_by: "app::preload", backed_up: false;
     /// The secret of a node that has found another one in the broker.

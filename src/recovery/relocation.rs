@@ -1,0 +1,148 @@
+//! Moves the data of an embedded broker to another broker, so that at most one of the two can ever be served.
+//!
+//! | After the step                          | The source                 | The target       |
+//! |-----------------------------------------|----------------------------|------------------|
+//! | Claim the target, and copy              | Locked; usable on failure  | No node starts   |
+//! | Record the move's ID in the target      | The same                   | The same         |
+//! | [Seal] the source                       | No node starts             | The same         |
+//! | Commit the target                       | The same                   | Served           |
+//!
+//! A run that ends before the seal starts over, because a node may have used the source since. After the seal, it only commits.
+
+use std::{path::Path, sync::Arc};
+
+use bytes::Bytes;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use super::{
+    Error, Restored,
+    archive::Reader,
+    export,
+    restore::{Source, copy},
+    target::Target,
+};
+use crate::{
+    broker::{Engine, EngineError, Kind},
+    connector::{
+        cluster::records::{self, ABSENT, MOVE, SECRET},
+        record,
+        secret::{self, Seal},
+    },
+};
+
+/// Fails until a move has filled the broker. A node that served it earlier would hide the directory's data, and block the move.
+pub(crate) async fn require_moved(broker: &dyn Engine, directory: &Path) -> Result<(), EngineError> {
+    if broker.get(Kind::System, MOVE).await?.is_some() {
+        return Ok(());
+    }
+    Err(EngineError::Unavailable(format!(
+        "waiting for `landline move` to copy the data in {}; to serve this broker without that data, remove MOVE_FROM",
+        directory.display()
+    )))
+}
+
+/// Returns `None` if an earlier run has copied the data. With `force`, a source that has moved to another broker is copied too.
+pub(crate) async fn relocate(source: Arc<dyn Engine>, target: &dyn Engine, force: bool) -> Result<Option<Restored>, Error> {
+    let seal = source.get(Kind::System, SECRET).await?.as_ref().and_then(Seal::read);
+    if let Some(seal) = &seal {
+        if finish(seal, target).await? {
+            return Ok(None);
+        }
+        if !force {
+            return Err(Error::Rejected(
+                "this directory has already moved to another broker, and lacks all that has happened there since; check \
+                 BROKER_URL, or if that broker is lost and has no backup, add --force"
+                    .into(),
+            ));
+        }
+    }
+
+    let mut target = Target::claim(target).await?;
+    if let Some(seal) = seal {
+        replace(source.as_ref(), SECRET, seal.secret.map(Bytes::from)).await?;
+    }
+
+    let restored = copy_and_seal(&source, &mut target).await?;
+    target.commit().await?;
+    Ok(Some(restored))
+}
+
+async fn copy_and_seal(source: &Arc<dyn Engine>, target: &mut Target<'_>) -> Result<Restored, Error> {
+    let bytes = SyncIoBridge::new(StreamReader::new(export(source.clone())));
+    let archive = tokio::task::spawn_blocking(move || Reader::new(bytes)).await.map_err(std::io::Error::from)??;
+
+    let restored = copy(Source::open(archive, target.broker.now_ms(), false).await?, target).await?;
+    if restored.summary.corrupt > 0 {
+        return Err(Error::Rejected(format!(
+            "the directory has corrupt messages ({}), so it was not moved; run `landline repair` on it first",
+            restored.summary.corrupt
+        )));
+    }
+
+    let secret = target.secret.as_ref().map(|body| String::from_utf8_lossy(body).into_owned());
+    let seal = Seal { id: rand::random(), claim: target.claim, secret };
+    replace(target.broker, MOVE, Some(record::encode(&seal.id)?)).await?;
+    target.check_claim().await?;
+    replace(source.as_ref(), SECRET, Some(seal.body())).await?;
+    Ok(restored)
+}
+
+/// Commits the target if the run that wrote the seal did not. Returns false if the target does not have that run's copy.
+async fn finish(seal: &Seal, broker: &dyn Engine) -> Result<bool, Error> {
+    let id: Option<u64> = broker.get(Kind::System, MOVE).await?.as_ref().map(record::decode).transpose()?;
+    if id != Some(seal.id) {
+        return Ok(false);
+    }
+
+    match broker.get(Kind::System, SECRET).await? {
+        Some(marker) if marker.version == seal.claim && marker.body == secret::RESTORING => {
+            Target { broker, claim: seal.claim, secret: seal.secret.clone().map(Bytes::from) }.commit().await?;
+        }
+        // Another marker is that of a later restore.
+        found => found.iter().try_for_each(secret::check_restored)?,
+    }
+    Ok(true)
+}
+
+async fn replace(broker: &dyn Engine, name: &str, body: Option<Bytes>) -> Result<(), EngineError> {
+    let version = broker.get(Kind::System, name).await?.map_or(ABSENT, |found| found.version);
+    broker.change(records::change(name, version, body)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::embedded::Embedded;
+
+    const BODY: Bytes = Bytes::from_static(br#"{"format":1,"resource":"c2VjcmV0"}"#);
+
+    /// A source and a target whose move has ended between the seal and the commit.
+    async fn sealed() -> (Arc<dyn Engine>, Arc<dyn Engine>) {
+        let (source, target): (Arc<dyn Engine>, Arc<dyn Engine>) = (Embedded::memory(), Embedded::memory());
+        replace(source.as_ref(), SECRET, Some(BODY)).await.unwrap();
+        copy_and_seal(&source, &mut Target::claim(target.as_ref()).await.unwrap()).await.unwrap();
+        (source, target)
+    }
+
+    async fn is_servable(broker: &Arc<dyn Engine>) -> bool {
+        broker.get(Kind::System, SECRET).await.unwrap().unwrap().body == BODY
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_move_that_ended_after_the_seal_is_committed_by_the_next_run() {
+        let (source, target) = sealed().await;
+        assert!(!is_servable(&source).await && !is_servable(&target).await);
+
+        assert!(relocate(source.clone(), target.as_ref(), false).await.unwrap().is_none());
+        assert!(!is_servable(&source).await && is_servable(&target).await);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_move_does_not_commit_the_data_of_a_later_restore() {
+        let (source, target) = sealed().await;
+        let _restore = Target::claim(target.as_ref()).await.unwrap();
+
+        assert!(relocate(source, target.as_ref(), false).await.is_err());
+        assert!(!is_servable(&target).await);
+    }
+}

@@ -1,0 +1,95 @@
+//! `landline move`.
+
+use std::{
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+};
+
+use super::{
+    client, empty, fails, landline,
+    sample::{self, PROJECT, drain},
+    start, stop, succeeds,
+};
+use crate::{
+    fixture::{Backend, Fixture, eventually, message, node::Node, rest, wait::SOON},
+    for_durable_backends,
+};
+
+for_durable_backends!(
+    #[before_commit(Embedded)]
+    only_one_of_the_two_brokers_is_ever_served,
+);
+
+const MOVE_FROM: &str = "CONNECTORS_GCP_MOVE_FROM";
+
+fn move_to(target: &Fixture, source: &Fixture) -> Command {
+    let mut command = landline(target, &["move"]);
+    command.env(MOVE_FROM, source.data());
+    command
+}
+
+async fn only_one_of_the_two_brokers_is_ever_served(backend: Backend) {
+    const WAITING: &str = "waiting for `landline move`";
+    let mut source = Fixture::start(Backend::Embedded).await;
+    let old = client(&source).await;
+    let expected = sample::create(&old).await;
+
+    let mut target = empty(backend).await;
+    target.nodes[0].spec.env.extend([(MOVE_FROM.to_owned(), source.data().display().to_string())]);
+    match Node::start(target.nodes[0].spec.clone()) {
+        Ok(node) => {
+            eventually("the node logs the cause", SOON, async || node.log_tail().contains(WAITING)).await;
+            assert_eq!(rest::get(node.address, &format!("/v1/projects/{PROJECT}/topics")).await.status, 503);
+        }
+        Err(log) => assert!(backend == Backend::Embedded && log.contains(WAITING), "{log}"),
+    }
+
+    let mut moving = move_to(&target, &source).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(moving.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("Waiting for the old node to stop")));
+    let topic = old.create_topic("late").await;
+    old.create_subscription("late", &topic).await;
+    old.publish(&topic, [message("confirmed after the move began")]).await;
+
+    source.nodes[0].kill();
+    let output: Vec<_> = lines.collect();
+    assert!(moving.wait().unwrap().success(), "{output:?}");
+
+    let log = Node::start(source.nodes[0].spec.clone()).err().expect("the old node does not start");
+    assert!(log.contains("has moved this directory's data"), "{log}");
+    fails(&mut landline(&source, &["backup", "--out", "archive"]), "has moved this directory's data");
+    assert!(succeeds(&mut move_to(&target, &source)).contains("already moved"));
+
+    let new = start(&mut target).await;
+    assert_eq!(drain(&new, "late", 1).await.len(), 1);
+    new.delete_subscription(&new.subscription("late")).await;
+    new.delete_topic(&topic).await;
+    sample::check(&new, &expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejected_move_leaves_the_source_usable_and_a_moved_directory_needs_force() {
+    let mut source = Fixture::start(Backend::Embedded).await;
+    let topic = client(&source).await.create_topic("orders").await;
+    stop(&mut source);
+
+    let mut used = Fixture::start(Backend::Embedded).await;
+    client(&used).await.create_topic("other").await;
+    stop(&mut used);
+
+    fails(&mut landline(&used, &["move"]), "MOVE_FROM is not set");
+    fails(&mut move_to(&source, &source), "names the same directory");
+    fails(landline(&used, &["move"]).env(MOVE_FROM, tempfile::tempdir().unwrap().path()), "contains no data");
+    fails(&mut move_to(&used, &source), "the broker is not empty");
+    start(&mut source).await.get_topic(&topic).await.unwrap();
+    stop(&mut source);
+
+    let (first, mut second) = (empty(Backend::Embedded).await, empty(Backend::Embedded).await);
+    succeeds(&mut move_to(&first, &source));
+    fails(&mut move_to(&second, &source), "already moved to another broker");
+    fails(move_to(&used, &source).arg("--force"), "the broker is not empty");
+    assert!(Node::start(source.nodes[0].spec.clone()).is_err());
+
+    succeeds(move_to(&second, &source).arg("--force"));
+    start(&mut second).await.get_topic(&topic).await.unwrap();
+}
