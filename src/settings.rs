@@ -135,20 +135,15 @@ impl Effective {
             return Err(Wrong(format!("{}: given twice", given.place)));
         }
         let wrong = |why: &str| Wrong(format!("{}={:?}: {why}", given.place, shown(&given.key, &given.value)));
-        let readings = spelling::readings(given, home).map_err(wrong)?;
+        let value = spelling::normalized(given, home).map_err(wrong)?;
         if key.name.ends_with("_FILE") {
-            text_file::path::check(&readings[0]).map_err(wrong)?;
+            text_file::path::check(&value).map_err(wrong)?;
         }
 
-        let accepted = readings.iter().find_map(|reading| {
-            let mut config = self.config.clone();
-            (key.set)(&mut config, reading).then_some(config)
-        });
-        match accepted {
-            Some(config) => self.config = config,
+        if ![Some(&value), given.typed.as_ref()].into_iter().flatten().any(|text| (key.set)(&mut self.config, text)) {
             // Templates render an unset variable as an empty one.
-            None if readings[0].is_empty() && given.origin != Origin::CommandLine => return Ok(()),
-            None => return Err(wrong(&format!("must be {}", key.range))),
+            let is_unset = value.is_empty() && given.origin != Origin::CommandLine;
+            return if is_unset { Ok(()) } else { Err(wrong(&format!("must be {}", key.range))) };
         }
         self.origins[index] = given.origin;
         Ok(())

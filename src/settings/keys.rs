@@ -2,11 +2,12 @@
 
 use super::{
     Config, Durability, PreloadList, masked, proxy,
-    value::{self, flag, integer, text},
+    value::{self, bytes, integer, seconds, text},
 };
 use crate::{
     connector::Scope,
     model::{TopicName, quota::Quota},
+    util::text_file::scalar::boolean,
 };
 
 /// Prefix of a key's name in the environment.
@@ -104,7 +105,7 @@ pub static KEYS: &[Key] = &[
         range: "true or false",
         about: "Require credentials for the console and the admin API on `ADMIN_ADDRESS`, even without a password or single \
                 sign-on. If unset, they are required with `AUTH=enforce`.",
-        set: |s, v| store(&mut s.admin.requires_credentials, flag(v).map(Some)),
+        set: |s, v| store(&mut s.admin.requires_credentials, boolean(v).map(Some)),
         get: |s| s.admin.requires_credentials.map(|required| required.to_string()).unwrap_or_default(),
     },
     Key {
@@ -189,7 +190,7 @@ pub static KEYS: &[Key] = &[
         name: "OTLP_METRICS_SECONDS",
         range: "0..86400 (0 sends no metrics)",
         about: "Interval between metric exports.",
-        set: |s, v| store(&mut s.telemetry.metrics_seconds, integer(v, 0..=86_400)),
+        set: |s, v| store(&mut s.telemetry.metrics_seconds, seconds(v, 0..=86_400)),
         get: |s| s.telemetry.metrics_seconds.to_string(),
     },
     Key {
@@ -240,7 +241,7 @@ pub static KEYS: &[Key] = &[
         name: "REDIS_STREAMS",
         range: "true or false",
         about: "Connect topics and subscriptions labelled `redis-stream=true` to plain Redis streams, which IAM does not protect.",
-        set: |s, v| store(&mut s.connector.redis_streams, flag(v)),
+        set: |s, v| store(&mut s.connector.redis_streams, boolean(v)),
         get: |s| s.connector.redis_streams.to_string(),
     },
     Key {
@@ -395,7 +396,7 @@ pub static KEYS: &[Key] = &[
         name: "LIMIT_PUBLISH_BYTES_PER_SECOND",
         range: "0..1099511627776 (0 means no limit)",
         about: "Maximum published bytes per second per project, on each node.",
-        set: |s, v| store(s.auth.limits.of_mut(Quota::PublishBytesPerSecond), integer(v, 0..=MOST_BYTES)),
+        set: |s, v| store(s.auth.limits.of_mut(Quota::PublishBytesPerSecond), bytes(v, 0..=MOST_BYTES)),
         get: |s| s.auth.limits.of(Quota::PublishBytesPerSecond).to_string(),
     },
     Key {
@@ -416,7 +417,7 @@ pub static KEYS: &[Key] = &[
         name: "LIMIT_BACKLOG_BYTES",
         range: "0..1099511627776 (0 means no limit)",
         about: "Maximum total backlog per project, above which publishes are rejected. Enforcement lags by a few seconds.",
-        set: |s, v| store(s.auth.limits.of_mut(Quota::BacklogBytes), integer(v, 0..=MOST_BYTES)),
+        set: |s, v| store(s.auth.limits.of_mut(Quota::BacklogBytes), bytes(v, 0..=MOST_BYTES)),
         get: |s| s.auth.limits.of(Quota::BacklogBytes).to_string(),
     },
     Key {
@@ -424,14 +425,14 @@ pub static KEYS: &[Key] = &[
         range: "0..1099511627776 (0 means no limit)",
         about: "Maximum bytes that a project keeps in backlogs, retention, snapshots and for undo, above which publishes that add to \
                 them are rejected. Enforcement lags by a few seconds.",
-        set: |s, v| store(s.auth.limits.of_mut(Quota::StoredBytes), integer(v, 0..=MOST_BYTES)),
+        set: |s, v| store(s.auth.limits.of_mut(Quota::StoredBytes), bytes(v, 0..=MOST_BYTES)),
         get: |s| s.auth.limits.of(Quota::StoredBytes).to_string(),
     },
     Key {
         name: "DEFAULT_ACK_DEADLINE_SECONDS",
         range: "10..600",
         about: "Ack deadline for subscriptions created without one; at least 60 with exactly-once delivery.",
-        set: |s, v| store(&mut s.connector.default_ack_deadline_seconds, integer(v, 10..=600)),
+        set: |s, v| store(&mut s.connector.default_ack_deadline_seconds, seconds(v, 10..=600)),
         get: |s| s.connector.default_ack_deadline_seconds.to_string(),
     },
     Key {
@@ -453,14 +454,14 @@ pub static KEYS: &[Key] = &[
         range: "1..4294967295",
         about: "Age at which a StreamingPull stream is closed with UNAVAILABLE, with 10% jitter. Clients reconnect \
                 automatically.",
-        set: |s, v| store(&mut s.connector.stream_close_seconds, integer(v, 1..=MOST_SECONDS)),
+        set: |s, v| store(&mut s.connector.stream_close_seconds, seconds(v, 1..=MOST_SECONDS)),
         get: |s| s.connector.stream_close_seconds.to_string(),
     },
     Key {
         name: "MAX_MESSAGE_BYTES",
         range: "1..2147483647",
         about: "Maximum size of a message's data. A value above the default has no effect, because a publish request is limited to 10 MB.",
-        set: |s, v| store(&mut s.connector.max_message_bytes, integer(v, 1..=MOST_MESSAGE_BYTES)),
+        set: |s, v| store(&mut s.connector.max_message_bytes, bytes(v, 1..=MOST_MESSAGE_BYTES)),
         get: |s| s.connector.max_message_bytes.to_string(),
     },
     Key {
@@ -483,8 +484,8 @@ pub static KEYS: &[Key] = &[
         about: "Age at which a client is asked to reconnect, with 10% jitter. Defaults to 300 or STREAM_CLOSE_SECONDS, whichever \
                 is lower, and to no limit with the embedded broker or `EXACTLY_ONCE_SCOPE=node`.",
         set: |s, v| {
-            let seconds = if v.is_empty() { Some(None) } else { integer(v, 0..=MOST_SECONDS).map(Some) };
-            store(&mut s.api.max_connection_age_seconds, seconds)
+            let age = if v.is_empty() { Some(None) } else { seconds(v, 0..=MOST_SECONDS).map(Some) };
+            store(&mut s.api.max_connection_age_seconds, age)
         },
         get: |s| s.api.max_connection_age_seconds.map(|seconds| seconds.to_string()).unwrap_or_default(),
     },
@@ -492,21 +493,21 @@ pub static KEYS: &[Key] = &[
         name: "MAX_ACK_EXTENSION_SECONDS",
         range: "0..3600 (0 means no limit)",
         about: "Maximum total duration of a lease, including ack deadline extensions.",
-        set: |s, v| store(&mut s.connector.max_ack_extension_seconds, integer(v, 0..=3600)),
+        set: |s, v| store(&mut s.connector.max_ack_extension_seconds, seconds(v, 0..=3600)),
         get: |s| s.connector.max_ack_extension_seconds.to_string(),
     },
     Key {
         name: "MIN_ACK_EXTENSION_SECONDS",
         range: "0..10",
         about: "Smallest non-zero deadline that ModifyAckDeadline accepts.",
-        set: |s, v| store(&mut s.connector.min_ack_extension_seconds, integer(v, 0..=10)),
+        set: |s, v| store(&mut s.connector.min_ack_extension_seconds, seconds(v, 0..=10)),
         get: |s| s.connector.min_ack_extension_seconds.to_string(),
     },
     Key {
         name: "NACK_BYPASSES_BACKOFF",
         range: "true or false",
         about: "Redeliver nacked messages immediately, even with a retry policy.",
-        set: |s, v| store(&mut s.connector.nack_bypasses_backoff, flag(v)),
+        set: |s, v| store(&mut s.connector.nack_bypasses_backoff, boolean(v)),
         get: |s| s.connector.nack_bypasses_backoff.to_string(),
     },
     Key {
@@ -523,7 +524,7 @@ pub static KEYS: &[Key] = &[
         name: "ORDERED_REDELIVERY",
         range: "unacked or all",
         about: "Which later messages of an ordering key are redelivered with a failed one. `all` includes acknowledged ones, as at Google.",
-        set: |s, v| store(&mut s.connector.redeliver_acked_successors, matches!(v, "unacked" | "all").then_some(v == "all")),
+        set: |s, v| store(&mut s.connector.redeliver_acked_successors, value::ordered_redelivery(v)),
         get: |s| if s.connector.redeliver_acked_successors { "all" } else { "unacked" }.into(),
     },
     Key {
@@ -537,7 +538,7 @@ pub static KEYS: &[Key] = &[
         name: "ENABLE_REFLECTION",
         range: "true or false",
         about: "Enable gRPC reflection for tools such as grpcurl.",
-        set: |s, v| store(&mut s.api.enable_reflection, flag(v)),
+        set: |s, v| store(&mut s.api.enable_reflection, boolean(v)),
         get: |s| s.api.enable_reflection.to_string(),
     },
     Key {
@@ -610,7 +611,7 @@ pub static KEYS: &[Key] = &[
         range: "0 (the container's limit), or a size from 128MiB to 1TiB",
         about: "Memory that the node's pools and caches are sized from. Without a container limit, 0 means 1GiB. Give a node at \
                 least 256MiB, or 512MiB with transforms.",
-        set: |s, v| store(&mut s.memory_limit, integer(v, 0..=0).or_else(|| integer(v, 128 << 20..=MOST_BYTES))),
+        set: |s, v| store(&mut s.memory_limit, bytes(v, 0..=0).or_else(|| bytes(v, 128 << 20..=MOST_BYTES))),
         get: |s| s.memory_limit.to_string(),
     },
     Key {
@@ -624,14 +625,14 @@ pub static KEYS: &[Key] = &[
         name: "DRAIN_DELAY_SECONDS",
         range: "0..600",
         about: "How long a stopping node keeps serving while it reports NOT_SERVING, so that load balancers can remove it.",
-        set: |s, v| store(&mut s.drain.delay_seconds, integer(v, 0..=600)),
+        set: |s, v| store(&mut s.drain.delay_seconds, seconds(v, 0..=600)),
         get: |s| s.drain.delay_seconds.to_string(),
     },
     Key {
         name: "DRAIN_SECONDS",
         range: "0..3600",
         about: "How long shutdown (SIGTERM, SIGINT) waits for requests in flight. A second signal exits immediately.",
-        set: |s, v| store(&mut s.drain.seconds, integer(v, 0..=3600)),
+        set: |s, v| store(&mut s.drain.seconds, seconds(v, 0..=3600)),
         get: |s| s.drain.seconds.to_string(),
     },
     Key {

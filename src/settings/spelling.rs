@@ -1,47 +1,23 @@
-//! The spellings of a value that are accepted in addition to the one that its key's parser knows.
+//! What is done to a value before its key's parser reads it.
 
 use std::path::Path;
 
-use bytesize::ByteSize;
+use super::{source::Given, value::lowercase_keyword};
+use crate::util::text_file::unquoted;
 
-use super::source::Given;
-use crate::util::text_file::{scalar, unquoted};
-
-/// The readings of a value, to be tried in order. The first is the value as written, without surrounding white space.
-pub(super) fn readings(given: &Given, home: Option<&str>) -> Result<Vec<String>, &'static str> {
+/// The value without surrounding white space and quotes, and with the home directory in place of `~`.
+pub(super) fn normalized(given: &Given, home: Option<&str>) -> Result<String, &'static str> {
     // `docker run --env-file` passes quotes on as part of the value.
     let value = unquoted(given.value.trim());
-    let mut readings = vec![value.to_owned()];
-    readings.extend(given.typed.clone());
-    readings.extend(with_lowercase_keyword(value));
-    readings.extend(scalar::boolean(value).map(|flag| flag.to_string()));
-    // YAML 1.1 tools turn an unquoted `off` into `false`.
-    readings.extend(value.eq_ignore_ascii_case("false").then(|| "off".to_owned()));
-    if given.key.ends_with("_SECONDS") {
-        readings.extend(scalar::seconds(value).map(|seconds| seconds.to_string()));
+    match given.key.as_str() {
+        "BROKER_URL" => with_home("embedded:", lowercase_keyword(value), home),
+        key if key.ends_with("_FILE") => with_home("", value.to_owned(), home),
+        _ => Ok(value.to_owned()),
     }
-    if given.key.contains("_BYTES") && value.ends_with(|unit: char| unit.is_ascii_alphabetic()) {
-        readings.extend(value.parse::<ByteSize>().ok().map(|size| size.as_u64().to_string()));
-    }
-    if given.key.ends_with("_ADDRESS") {
-        readings.extend(value.to_ascii_lowercase().strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}")));
-    }
-    readings.into_iter().map(|reading| with_home(&given.key, reading, home)).collect()
-}
-
-/// Lowercases a keyword or the scheme of a URL, never a password or a path.
-fn with_lowercase_keyword(value: &str) -> Option<String> {
-    let (keyword, rest) = value.split_at(value.find(':').unwrap_or(value.len()));
-    keyword.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'+').then(|| keyword.to_ascii_lowercase() + rest)
 }
 
 /// Expands `~` at the start of a path, unless a path of that literal name exists: it may hold the broker's data.
-fn with_home(key: &str, value: String, home: Option<&str>) -> Result<String, &'static str> {
-    let prefix = match key {
-        "BROKER_URL" => "embedded:",
-        _ if key.ends_with("_FILE") => "",
-        _ => return Ok(value),
-    };
+fn with_home(prefix: &str, value: String, home: Option<&str>) -> Result<String, &'static str> {
     let path = value.strip_prefix(prefix).filter(|path| !Path::new(path).exists());
     match (path.and_then(|path| path.strip_prefix('~')), home) {
         (None, _) => Ok(value),
@@ -79,6 +55,11 @@ mod tests {
             ("NACK_BYPASSES_BACKOFF", "Yes", "true"),
             ("LOG_FORMAT", "JSON", "json"),
             ("AUTH", "false", "off"),
+            ("TLS_CLIENT_AUTH", "False", "off"),
+            ("OTLP_TRACES", "OFF", "off"),
+            ("LOG", "false", "off"),
+            ("ORDERED_REDELIVERY", "All", "all"),
+            ("AUTH_ADMINS", "User:Ann@shop.example", "user:Ann@shop.example"),
             ("STREAM_CLOSE_SECONDS", "10m", "600"),
             ("NODE_ID", "Yes", "Yes"),
             ("BROKER_URL", "Embedded:~/Data", "embedded:/home/app/Data"),
@@ -89,6 +70,19 @@ mod tests {
         let broker = from_environment("BROKER_URL", "REDIS://:PassWord@h").unwrap().config.broker.address;
         assert!(broker == BrokerAddress::Redis("redis://:PassWord@h".into()));
         assert_eq!(from_environment("DURABILITY", "").unwrap().config.broker.durability, None);
+    }
+
+    #[test]
+    fn every_setting_in_seconds_or_bytes_accepts_a_unit() {
+        for key in KEYS {
+            let (written, expected) = match key.name {
+                name if name.ends_with("_SECONDS") => ("10s", "10"),
+                name if name.contains("_BYTES") => ("1GiB", "1073741824"),
+                _ => continue,
+            };
+            let mut config = crate::settings::Config::default();
+            assert!((key.set)(&mut config, written) && (key.get)(&config) == expected, "{}", key.name);
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use bytesize::ByteSize;
 use http::{HeaderName, HeaderValue};
 use tracing_subscriber::filter::Targets;
 use url::Url;
@@ -19,26 +20,60 @@ use crate::{
     connector::Scope,
     telemetry::Protocol,
     tls::ClientAuth,
+    util::text_file::scalar,
 };
 
 /// A decimal number within a range.
 pub(super) fn integer<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Option<T> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    let number = digits.then(|| text.parse().ok()).flatten()?;
+    within(digits.then(|| text.parse().ok()).flatten()?, range)
+}
+
+/// A number of seconds, or a duration such as `10m`.
+pub(super) fn seconds<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Option<T> {
+    within(scalar::seconds(text)?, range)
+}
+
+/// A number of bytes, or a size such as `1.5GiB`.
+pub(super) fn bytes<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Option<T> {
+    let has_unit = text.ends_with(|unit: char| unit.is_ascii_alphabetic());
+    if has_unit { within(text.parse::<ByteSize>().ok()?.as_u64(), range) } else { integer(text, range) }
+}
+
+fn within<T: TryFrom<u64>>(number: u64, range: RangeInclusive<u64>) -> Option<T> {
     range.contains(&number).then(|| T::try_from(number).ok()).flatten()
+}
+
+/// A word in any letter case. YAML 1.1 tools turn an unquoted `off` into `false`.
+fn keyword(text: &str) -> String {
+    if text.eq_ignore_ascii_case("false") { "off".into() } else { text.to_ascii_lowercase() }
+}
+
+/// Lowercases what precedes the first colon, such as the scheme of a URL, and never a password or a path.
+pub(super) fn lowercase_keyword(text: &str) -> String {
+    match text.split_once(':') {
+        Some((word, rest)) if word.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'+') => {
+            format!("{}:{rest}", word.to_ascii_lowercase())
+        }
+        _ => text.to_owned(),
+    }
 }
 
 /// Zero for a window that is turned off.
 pub(super) fn undo_window(text: &str) -> Option<Duration> {
     const MAX_SECONDS: u64 = 31 * 86_400;
 
-    let seconds = if matches!(text, "" | "off") { 0 } else { crate::util::text_file::scalar::seconds(text)? };
+    let seconds = if matches!(&*keyword(text), "" | "off") { 0 } else { scalar::seconds(text)? };
     (seconds <= MAX_SECONDS).then(|| Duration::from_secs(seconds))
 }
 
-/// `true` or `false`, in any case.
-pub(super) fn flag(text: &str) -> Option<bool> {
-    text.to_ascii_lowercase().parse().ok()
+/// Whether the acknowledged successors of a redelivered message are redelivered too.
+pub(super) fn ordered_redelivery(text: &str) -> Option<bool> {
+    match &*keyword(text) {
+        "all" => Some(true),
+        "unacked" => Some(false),
+        _ => None,
+    }
 }
 
 /// Text without control characters.
@@ -47,7 +82,7 @@ pub(super) fn text(text: &str) -> Option<String> {
 }
 
 pub(super) fn scope(text: &str) -> Option<Scope> {
-    match text {
+    match &*keyword(text) {
         "cluster" => Some(Scope::Cluster),
         "node" => Some(Scope::Node),
         _ => None,
@@ -55,7 +90,9 @@ pub(super) fn scope(text: &str) -> Option<Scope> {
 }
 
 pub(super) fn client_auth(text: &str) -> Option<ClientAuth> {
-    [ClientAuth::Off, ClientAuth::Optional, ClientAuth::Required].into_iter().find(|auth| client_auth_name(*auth) == text)
+    [ClientAuth::Off, ClientAuth::Optional, ClientAuth::Required]
+        .into_iter()
+        .find(|auth| client_auth_name(*auth) == keyword(text))
 }
 
 /// A mode of authentication; empty leaves it to the addresses.
@@ -63,7 +100,7 @@ pub(super) fn auth_mode(text: &str) -> Option<Option<Mode>> {
     if text.is_empty() {
         return Some(None);
     }
-    [Mode::Off, Mode::Audit, Mode::Enforce].into_iter().find(|mode| auth_mode_name(*mode) == text).map(Some)
+    [Mode::Off, Mode::Audit, Mode::Enforce].into_iter().find(|mode| auth_mode_name(*mode) == keyword(text)).map(Some)
 }
 
 /// The word for it in the settings.
@@ -83,12 +120,13 @@ pub(super) fn texts(given: &str) -> Option<Vec<String>> {
 
 /// Members of policies.
 pub(super) fn members(given: &str) -> Option<Vec<String>> {
-    texts(given).filter(|members| members.iter().all(|member| auth::is_member(member)))
+    let member = |item: String| [item.clone(), lowercase_keyword(&item)].into_iter().find(|member| auth::is_member(member));
+    texts(given)?.into_iter().map(member).collect()
 }
 
 /// Identity providers.
 pub(super) fn issuers(given: &str) -> Option<Vec<IssuerSpec>> {
-    texts(given)?.iter().map(|item| IssuerSpec::parse(item)).collect()
+    texts(given)?.iter().map(|item| IssuerSpec::parse(item).or_else(|| IssuerSpec::parse(&lowercase_keyword(item)))).collect()
 }
 
 /// The word for it in the settings.
@@ -111,7 +149,7 @@ pub(super) fn node_id(text: &str) -> Option<String> {
 
 /// `allow` or `deny`.
 pub(super) fn allowed(text: &str) -> Option<bool> {
-    match text {
+    match &*keyword(text) {
         "allow" => Some(true),
         "deny" => Some(false),
         _ => None,
@@ -120,6 +158,7 @@ pub(super) fn allowed(text: &str) -> Option<bool> {
 
 /// An http or https URL that paths can be put behind; empty for none.
 pub(super) fn issuer(text: &str) -> Option<String> {
+    let text = &lowercase_keyword(text);
     // Tokens carry the text as it is written, so the parser must have had nothing to correct in it.
     let is_legal = |url: Url| {
         let after_scheme = text.strip_prefix(url.scheme()).and_then(|rest| rest.strip_prefix("://"));
@@ -146,8 +185,8 @@ pub(super) fn console_url(text: &str) -> Option<String> {
 /// Origins of pages that browsers may let call: `*`, or `scheme://host[:port]` as browsers write them, separated by commas.
 pub(super) fn origins(given: &str) -> Option<Vec<String>> {
     // Origins are compared byte by byte with what browsers send. The parser would take `*` for a letter of the host.
-    let origin = |item: &str| match item {
-        "localhost" => Some(item.to_owned()),
+    let origin = |item: &str| match &*keyword(item) {
+        "localhost" => Some("localhost".to_owned()),
         _ => console_url(item).filter(|origin| !origin.contains('*')),
     };
     let items = texts(given)?;
@@ -174,12 +213,12 @@ pub(super) fn endpoint(text: &str) -> Option<String> {
 
 /// An IP address and a port; empty for none.
 pub(super) fn admin(text: &str) -> Option<Option<SocketAddr>> {
-    if text.is_empty() { Some(None) } else { text.parse().ok().map(Some) }
+    if text.is_empty() { Some(None) } else { keyword(text).replace("localhost:", "127.0.0.1:").parse().ok().map(Some) }
 }
 
 /// How OTLP travels.
 pub(super) fn otlp_protocol(text: &str) -> Option<Protocol> {
-    [Protocol::Grpc, Protocol::Http].into_iter().find(|protocol| otlp_protocol_name(*protocol) == text)
+    [Protocol::Grpc, Protocol::Http].into_iter().find(|protocol| otlp_protocol_name(*protocol) == keyword(text))
 }
 
 /// The word for it in the settings.
@@ -192,7 +231,7 @@ pub(super) fn otlp_protocol_name(protocol: Protocol) -> &'static str {
 
 /// `off`, or a part of all.
 pub(super) fn traces(text: &str) -> Option<Option<f64>> {
-    if text == "off" {
+    if keyword(text) == "off" {
         return Some(None);
     }
     text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio)).map(Some)
@@ -218,6 +257,7 @@ pub(super) fn headers(given: &str) -> Option<Vec<(String, String)>> {
 
 /// A level or a list of `target=level`.
 pub(super) fn log_filter(text: &str) -> Option<String> {
+    let text = if keyword(text) == "off" { "off" } else { text };
     let levels = ["off", "error", "warn", "info", "debug", "trace"];
     // A bare word that is no level would be read as the name of a target, and a misspelt level silence the log.
     let words_are_levels = text.split(',').all(|item| {
@@ -326,10 +366,10 @@ impl fmt::Debug for BrokerAddress {
 
 impl Durability {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        match text {
+        match &*keyword(text) {
             "none" => Some(Self::None),
             "fsync" => Some(Self::Fsync),
-            _ => Some(Self::Replicas(integer(text.strip_prefix("replicas:")?, 1..=16)?)),
+            other => Some(Self::Replicas(integer(other.strip_prefix("replicas:")?, 1..=16)?)),
         }
     }
 }
@@ -354,7 +394,7 @@ pub enum LogFormat {
 
 impl LogFormat {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        match text {
+        match &*keyword(text) {
             "text" => Some(Self::Text),
             "json" => Some(Self::Json),
             _ => None,
@@ -382,7 +422,7 @@ pub(crate) enum PreloadMode {
 
 impl PreloadMode {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        match text {
+        match &*keyword(text) {
             "keep" => Some(Self::Keep),
             "merge" => Some(Self::Merge),
             "update" => Some(Self::Update),
