@@ -3,6 +3,7 @@
 pub mod access;
 pub(crate) mod addresses;
 pub(crate) mod encryption;
+#[allow(unnameable_types, reason = "a draft has an export, but only a node has destinations")]
 pub(crate) mod export;
 pub(crate) mod finality;
 pub(crate) mod incomplete;

@@ -44,6 +44,7 @@ pub struct SchemaViolation {
 
 /// A bucket or table that a subscription cannot be exported to.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(unnameable_types, reason = "callers only display it")]
 pub struct UnusableDestination {
     /// `bigquery` or `cloud_storage`.
     pub(crate) export_type: &'static str,
