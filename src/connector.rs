@@ -14,6 +14,7 @@
 //! | `Transforms` | Runs message transforms |
 //! | `Peers` | Queries the other nodes |
 //! | `Observer` | Metrics, evidence for diagnosis, and taps for tails |
+//! | `Encryption` | Encrypts and decrypts the data of messages |
 //! | `Supervisor` | Background tasks and the drain |
 
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use self::{
     delivery::Delivery,
     diagnosis::Diagnostics,
+    encryption::Encryption,
     expiry::Expiry,
     monitor::Monitor,
     observer::Observer,
@@ -32,7 +34,7 @@ use self::{
     supervisor::Supervisor,
     transforms::Transforms,
 };
-use crate::{audit::AuditLog, broker::Engine, budget::Pools, telemetry::Tracer};
+use crate::{audit::AuditLog, broker::Engine, budget::Pools, model::encryption::EncryptionKeys, telemetry::Tracer};
 
 pub(crate) mod addressed;
 mod census;
@@ -43,6 +45,7 @@ pub(crate) mod delivery;
 pub(crate) mod diagnosis;
 pub mod draft;
 mod emulation;
+pub(crate) mod encryption;
 pub(crate) mod error;
 pub(crate) mod expiry;
 mod facade;
@@ -97,6 +100,7 @@ pub(crate) struct NodeParts {
     pub destinations: Option<Arc<dyn export::Destinations>>,
     /// Records spans; none where nothing is traced.
     pub tracer: Option<Arc<Tracer>>,
+    pub encryption_keys: EncryptionKeys,
 }
 
 /// The Pub/Sub operations of one node, on one broker. The transports share it.
@@ -104,6 +108,7 @@ pub struct Connector {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
     pub(crate) supervisor: Supervisor,
+    pub(crate) encryption: Arc<Encryption>,
     pub(crate) observer: Arc<Observer>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) resources: Arc<Resources>,
@@ -129,11 +134,20 @@ impl Connector {
         let supervisor = Supervisor::new(broker.clone());
         let keyring = Keyring::open(&broker, &supervisor).await?;
         supervisor.membership.stranding.note_start().await;
+        let encryption = Encryption::open(&broker, &supervisor, parts.encryption_keys.clone(), options.emulator).await?;
         let observer = Arc::new(Observer::new(broker.clone(), options.clone(), pools.clone()));
+        observer.taps.decrypt_with(encryption.clone());
         let peers = Arc::new(Peers::new(broker.clone(), options.clone(), observer.clone(), supervisor.membership.clone()));
         let transforms = Arc::new(Transforms::new(broker.clone(), options.clone(), pools.clone()));
-        let resources =
-            Arc::new(Resources::new(broker.clone(), options.clone(), parts, keyring, transforms.clone(), observer.clone()));
+        let resources = Arc::new(Resources::new(
+            broker.clone(),
+            options.clone(),
+            parts,
+            keyring,
+            encryption.clone(),
+            transforms.clone(),
+            observer.clone(),
+        ));
         let undo_cleanup = Arc::new(undo::Cleanup::new(resources.clone()));
         let expiry = Arc::new(Expiry::new(resources.clone(), peers.clone()));
         let publisher = Arc::new(Publisher::new(resources.clone(), undo_cleanup.clone(), transforms.clone(), observer.clone()));
@@ -159,6 +173,7 @@ impl Connector {
             broker,
             options,
             supervisor,
+            encryption,
             observer,
             peers,
             resources,

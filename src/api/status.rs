@@ -71,6 +71,7 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         | ConnectorError::SnapshotOfOtherTopic { .. }
         | ConnectorError::SnapshotNeedsNewSubscription(_)
         | ConnectorError::SchemaDeleted
+        | ConnectorError::Key(_)
         | ConnectorError::LastRevision
         | ConnectorError::AckIds(_) => Code::FailedPrecondition,
         ConnectorError::IncompatibleRevision { .. } => Code::FailedPrecondition,

@@ -30,8 +30,9 @@ pub(super) fn follow(config: &Config, apply: impl Fn(EncryptionKeys) + Send + 's
 
     let reload = move || {
         let keys = EncryptionKeys::read(&path)?;
-        tracing::info!(keys = keys.keys.len(), "loaded the encryption keys");
+        let count = keys.keys.len();
         apply(keys);
+        tracing::info!(keys = count, "loaded the encryption keys");
         Ok(())
     };
     crate::util::task::spawn(watched.follow(FileKind::EncryptionKeys, WARNING, reload));

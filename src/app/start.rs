@@ -2,7 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Error, error::broker_error, exports::Exports, node, preload::Preload, pushing::Pushing, rejected_chains, security};
+use super::{
+    Error, encryption, error::broker_error, exports::Exports, node, preload::Preload, pushing::Pushing, rejected_chains, security,
+};
 use crate::{
     admin::ListenerTls,
     audit::AuditLog,
@@ -47,6 +49,7 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
     engine.check_url().map_err(Error::BrokerUrl)?;
     config.broker.check_choice().map_err(Error::BrokerUrl)?;
     let exports = Exports::load(config)?;
+    let encryption_keys = encryption::load(config)?;
 
     // The emulator's clock jumps on request, and the leases that this ends must expire.
     let expects_service = !config.connector.emulator;
@@ -65,6 +68,7 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
         audit_log: context.audit_log.clone(),
         destinations: exports.destinations(),
         tracer: context.tracer.clone(),
+        encryption_keys,
     };
     let connector = Connector::start(broker.clone(), options, parts).await.map_err(broker_error)?;
 
@@ -86,6 +90,9 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
     if config.connector.max_message_bytes > crate::model::limits::MAX_REQUEST_BYTES {
         tracing::warn!("MAX_MESSAGE_BYTES has no effect above its default, because a publish request is limited to 10 MB");
     }
+
+    let in_use = connector.encryption.clone();
+    encryption::follow(config, move |keys| in_use.set_keys(keys));
     Ok(Core { broker, connector, push, exports, preload })
 }
 

@@ -53,6 +53,7 @@ pub const AUTHENTICATE: &str = "landline.Authenticate";
 pub const BACKUP: &str = "landline.Backup";
 pub const DISCARD_UNDO: &str = "landline.DiscardUndo";
 pub const END_SESSION: &str = "landline.EndSession";
+pub const ERASE_MESSAGES: &str = "landline.EraseMessages";
 pub const OMIT_DENIALS: &str = "landline.OmitDenials";
 pub const REDRIVE: &str = "landline.Redrive";
 pub const RELOAD_KEYS: &str = "landline.ReloadKeys";

@@ -78,6 +78,9 @@ impl ConnectorConfig {
         }
         EncodedMessage::scan(wire.clone()).or_else(|error| {
             let message = EncodedMessage::scan_system(wire)?;
+            if message.is_encrypted() {
+                return Err(error.into());
+            }
             if WARNINGS.is_due() {
                 tracing::warn!(%error, "{TOLERATED}");
             }

@@ -6,7 +6,9 @@ pub(crate) mod batch;
 pub(crate) mod consumer;
 pub mod dead_letter;
 mod decided;
+mod decrypt;
 mod delay;
+mod erasure;
 pub(super) mod outage;
 mod pace;
 pub(crate) mod profile;
@@ -49,6 +51,7 @@ pub(crate) struct Delivery {
     rotation: sink::Rotation,
     pub outages: OutageDetector,
     replacements: Replacements,
+    unaudited: erasure::Unaudited,
     peers: Arc<Peers>,
     /// Cancelled when the node stops: streams end and long polls return.
     pub(super) draining: CancellationToken,
@@ -79,15 +82,22 @@ impl Delivery {
             starts: sink::Starts::default(),
             rotation: sink::Rotation::default(),
             outages: OutageDetector::default(),
+            unaudited: erasure::Unaudited::default(),
             draining: supervisor.draining.clone(),
             tasks: supervisor.tasks.clone(),
             clock_moved: watch::Sender::default(),
         }
     }
 
-    /// Starts forwarding dead letters and checking the broker.
+    /// Starts forwarding dead letters, erasing the messages of destroyed keys, and checking the broker.
     pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor, peers: Arc<Peers>) {
         supervisor.spawn_role(self, Forwarder);
+
+        let shared = (self.clone(), supervisor.membership.leadership.clone());
+        supervisor.spawn_service("erasure", move || {
+            let (delivery, leadership) = shared.clone();
+            async move { delivery.erase_destroyed(leadership).await }
+        });
 
         let shared = (self.outages.clone(), self.broker.clone(), supervisor.membership.clone(), peers, self.draining.clone());
         supervisor.spawn_service("outage_detector", move || {

@@ -171,6 +171,9 @@ pub enum ConnectorError {
     /// Something is illegal in the request. Holds the public text.
     #[error("{0}")]
     Text(String),
+    /// An encryption key is not available. Holds the public text.
+    #[error("{0}")]
+    Key(String),
     #[error("Invalid schema encoding provided.")]
     SchemaEncoding,
     /// A schema's definition is not legal, or may not follow the one before it. Holds the public text.

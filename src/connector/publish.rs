@@ -4,6 +4,7 @@
 
 pub(crate) mod copies;
 pub(crate) mod deduplication;
+mod encrypt;
 mod observe;
 pub(super) mod outbox;
 mod recipients;
@@ -109,7 +110,7 @@ impl Publisher {
         }
         .await;
         if let Some(span) = span {
-            observe::end_span(span, &published);
+            observe::end_span(span, &published, self.resources.encryption.is_configured());
         }
         published
     }
@@ -152,7 +153,8 @@ impl Publisher {
         let topic = &destination.topic.entry;
         let hashes = Hashes::of_request(request, topic, messages);
         let has_rules = !topic.transforms.is_empty() || topic.topic.schema_settings.is_some();
-        if !has_rules || matches!(request.messages, Messages::Accepted(_)) {
+        // Originals take the longer path, which encrypts their copies.
+        if (!has_rules && request.originals.is_empty()) || matches!(request.messages, Messages::Accepted(_)) {
             return self.append(request, destination, &UniqueMessages::new(topic, messages, hashes)).await;
         }
         let prepared = self.prepare(&destination.topic, messages.to_vec(), request.reservation).await;
@@ -162,6 +164,7 @@ impl Publisher {
             return Ok(None);
         }
         let Prepared { messages, kept } = prepared?;
+        let messages = self.encrypt_like(request.originals, kept.as_deref(), messages)?;
         let ids = if appends {
             let unique = UniqueMessages::new(topic, &messages, hashes.of_kept(kept.as_deref()));
             self.append(request, destination, &unique).await?
@@ -189,7 +192,7 @@ impl Publisher {
         Ok(Prepared { messages, kept })
     }
 
-    /// Applies the subscriptions' filters and calls the broker, again while the list of subscriptions is stale. `None` if the
+    /// Encrypts, applies the subscriptions' filters and calls the broker, again while the list of subscriptions is stale. `None` if the
     /// destination must be resolved again.
     async fn append(
         &self,
@@ -199,6 +202,16 @@ impl Publisher {
     ) -> Result<Option<Vec<u64>>, ConnectorError> {
         let topic = &destination.topic.entry;
         let recipients = destination.recipients.as_deref();
+        let encrypted;
+        let unique = if self.resources.encryption.may_apply_to(topic.key()) || matches!(request.messages, Messages::Accepted(_)) {
+            let Some(stored) = Box::pin(self.encrypt(&destination.topic, unique, request.reservation)).await? else {
+                return Ok(None);
+            };
+            encrypted = stored;
+            &encrypted
+        } else {
+            unique
+        };
         let messages = &unique.messages[..];
         if recipients.is_some() {
             addressed::mark(self.broker.as_ref(), &topic.topic.name).await?;

@@ -7,11 +7,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) use self::{newer::NewerRecords, unknown_fields::preserve_unknown_fields};
-use super::ConnectorError;
+use super::{ConnectorError, cluster::records::SECRET};
 use crate::broker::Record;
 
 /// Format written by this version. Raise it when older servers must not read a record, and migrate in [`decode`].
 const FORMAT: u32 = 1;
+/// The format of the cluster secret once the broker may hold encrypted messages. Every node reads that record before it serves.
+pub(super) const ENCRYPTED_STORE_FORMAT: u32 = 2;
 
 #[derive(Serialize)]
 struct Written<'a, T> {
@@ -29,6 +31,16 @@ struct Read<T> {
     resource: T,
 }
 
+/// The newest format of this record that this release reads.
+fn newest_format(record: &Record) -> u32 {
+    if record.name == SECRET { ENCRYPTED_STORE_FORMAT } else { FORMAT }
+}
+
+/// `None` if the record is corrupt.
+pub(super) fn format_of(record: &Record) -> Option<u32> {
+    serde_json::from_slice(&record.body).ok().map(|Format { format }| format)
+}
+
 /// Encodes a resource for the store.
 pub(crate) fn encode<T: Serialize>(resource: &T) -> Result<Bytes, ConnectorError> {
     serde_json::to_vec(&Written { format: FORMAT, resource })
@@ -43,7 +55,7 @@ pub(crate) fn encode<T: Serialize>(resource: &T) -> Result<Bytes, ConnectorError
 pub(crate) fn decode<T: DeserializeOwned>(record: &Record) -> Result<T, ConnectorError> {
     let damaged = |e: serde_json::Error| ConnectorError::Internal(format!("the record {} can't be read: {e}", record.name));
     let Format { format } = serde_json::from_slice(&record.body).map_err(damaged)?;
-    if format > FORMAT {
+    if format > newest_format(record) {
         newer::SEEN.notify_waiters();
         return Err(newer::unsupported(record, format).into());
     }

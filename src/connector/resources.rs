@@ -40,8 +40,8 @@ use self::{
     subscriptions::export::Destinations,
 };
 use super::{
-    ConnectorConfig, ConnectorError, NodeParts, observer::Observer, secret::Keyring, supervisor::Supervisor,
-    transforms::Transforms,
+    ConnectorConfig, ConnectorError, NodeParts, encryption::Encryption, observer::Observer, secret::Keyring,
+    supervisor::Supervisor, transforms::Transforms,
 };
 use crate::{
     audit::AuditLog,
@@ -63,6 +63,7 @@ pub(crate) struct Resources {
     pub(super) pools: Arc<Pools>,
     pub(super) tracer: Option<Arc<Tracer>>,
     pub(super) keyring: Arc<Keyring>,
+    pub(super) encryption: Arc<Encryption>,
     pub(super) catalog: Arc<Catalog>,
     transforms: Arc<Transforms>,
     observer: Arc<Observer>,
@@ -78,6 +79,7 @@ impl Resources {
         options: Arc<ConnectorConfig>,
         parts: NodeParts,
         keyring: Arc<Keyring>,
+        encryption: Arc<Encryption>,
         transforms: Arc<Transforms>,
         observer: Arc<Observer>,
     ) -> Self {
@@ -88,6 +90,7 @@ impl Resources {
             pools: parts.pools,
             tracer: parts.tracer,
             keyring,
+            encryption,
             transforms,
             observer,
             custom_roles: Mutex::new(CustomRoles::Defined(Default::default())),

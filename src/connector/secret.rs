@@ -6,6 +6,7 @@ mod seal;
 use std::fmt;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use rand::TryRngCore;
 
 pub(crate) use self::{keyring::Keyring, seal::Seal};
@@ -33,6 +34,19 @@ pub(crate) fn check_restored(found: &Record) -> Result<(), ConnectorError> {
         ));
     }
     Ok(())
+}
+
+/// Whether the secret's record keeps the releases that cannot decrypt from starting.
+pub(super) fn excludes_older_releases(found: &Record) -> bool {
+    record::format_of(found) == Some(record::ENCRYPTED_STORE_FORMAT)
+}
+
+/// The body of the secret's record in the format that does so.
+pub(crate) fn excluding_older_releases(body: &[u8]) -> Result<Bytes, ConnectorError> {
+    let mut document: serde_json::Map<String, serde_json::Value> =
+        serde_json::from_slice(body).map_err(|_| ConnectorError::Internal("the cluster secret cannot be read".into()))?;
+    document.insert("format".into(), record::ENCRYPTED_STORE_FORMAT.into());
+    Ok(serde_json::Value::Object(document).to_string().into())
 }
 
 /// 32 random bytes, drawn once in the life of a store.

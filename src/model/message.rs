@@ -2,6 +2,9 @@
 //!
 //! Fields: data = 1, attributes = 2, message_id = 3, publish_time = 4, ordering_key = 5. A publisher's fields 3 and 4 are
 //! dropped; the broker appends its own with [`EncodedMessage::seal`], and that encoding is stored and delivered unchanged.
+//!
+//! An encrypted message has no field 1. Its ciphertext is an entry of field 2 that no decoder accepts, before any attribute. So no
+//! release has let a publisher send one, and code that knows nothing of encryption fails instead of delivering an empty message.
 
 use std::{collections::BTreeMap, hash::Hasher, ops::Range, str};
 
@@ -16,6 +19,13 @@ use super::{
 /// Attributes with this prefix are reserved, except for those that Google's own clients add.
 const RESERVED_PREFIX: &str = "goog";
 const CLIENT_PREFIX: &str = "googclient_";
+
+/// The first byte of most messages: field 1 with a length.
+const DATA_TAG: u8 = 1 << 3 | 2;
+/// Begins the entry that holds a ciphertext. As a tag, it has neither a valid field number nor a valid wire type.
+const CIPHERTEXT_MARK: u8 = 7;
+/// The most bytes that a field's tag and length take.
+const FIELD_HEAD_BYTES: usize = 6;
 
 /// A checked message as published: without id and publish time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,6 +149,19 @@ fn entry(bytes: &[u8]) -> Result<(&str, &str), MessageError> {
     Ok((key, value))
 }
 
+/// Whether a field can precede a ciphertext: an address, or the tag of a mirror's copy.
+fn is_leading(field: &Field<'_>) -> bool {
+    matches!(field.number, 3 | 5)
+}
+
+fn ciphertext_field(wire: &[u8]) -> Option<Field<'_>> {
+    if wire.first() == Some(&DATA_TAG) {
+        return None;
+    }
+    let first = fields(wire).map_while(Result::ok).find(|field| !is_leading(field))?;
+    (first.number == 2 && first.wire_type == 2 && first.value.first() == Some(&CIPHERTEXT_MARK)).then_some(first)
+}
+
 impl EncodedMessage {
     /// Checks one encoded message against the form and the limits of the API. The request's own size limit is the caller's.
     ///
@@ -149,7 +172,7 @@ impl EncodedMessage {
     }
 
     /// The same without the bounds on attributes, for messages the server itself extends (a dead letter may carry more
-    /// than 100 attributes and reserved keys).
+    /// than 100 attributes and reserved keys). It also accepts an encrypted message.
     ///
     /// # Errors
     /// [`MessageError::Malformed`] or [`MessageError::Empty`].
@@ -176,6 +199,7 @@ impl EncodedMessage {
                 1 if field.wire_type != 2 => return Err(MessageError::Malformed("wire type")),
                 1 => message.data = value,
                 2 if field.wire_type != 2 => return Err(MessageError::Malformed("wire type")),
+                2 if !bounded && ciphertext_field(&wire).is_some_and(|ciphertext| ciphertext.span == field.span) => {}
                 2 => {
                     let (key, content) = entry(field.value)?;
                     if bounded {
@@ -199,7 +223,7 @@ impl EncodedMessage {
     }
 
     fn check(&mut self, bounded: bool) -> Result<(), MessageError> {
-        if self.data.is_empty() && self.attributes == 0 {
+        if self.data.is_empty() && self.attributes == 0 && !self.is_encrypted() {
             return Err(MessageError::Empty);
         }
         if !bounded {
@@ -244,6 +268,11 @@ impl EncodedMessage {
     pub(crate) fn addressed_to(&self, address: &str) -> Self {
         let mut wire = BytesMut::new();
         put_bytes(&mut wire, 3, address.as_bytes());
+        self.after(wire)
+    }
+
+    /// The same message after some leading fields.
+    fn after(&self, mut wire: BytesMut) -> Self {
         let offset = wire.len() as u32;
         wire.extend_from_slice(&self.wire);
         let [data, ordering_key] = [&self.data, &self.ordering_key].map(|range| range.start + offset..range.end + offset);
@@ -254,6 +283,69 @@ impl EncodedMessage {
     pub(crate) fn recipient_of(stored: &[u8]) -> Option<&str> {
         let first = fields(stored).next()?.ok().filter(|field| field.number == 3)?;
         text(&first).ok().filter(|text| super::recipients::is_address(text))
+    }
+
+    /// The same data or ciphertext and the same ordering key with these attributes only, unchecked against the limits.
+    pub(crate) fn with_only_attributes<'a>(&self, attributes: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let message = Self::encode(self.data(), attributes, self.ordering_key());
+        match ciphertext_field(&self.wire) {
+            Some(ciphertext) => message.after(BytesMut::from(&self.wire[ciphertext.span])),
+            None => message,
+        }
+    }
+
+    /// Whether the message has a ciphertext in place of its data, which is then empty.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        ciphertext_field(&self.wire).is_some()
+    }
+
+    /// The ciphertext of an encoded message, if it has one.
+    pub(crate) fn ciphertext_of(wire: &[u8]) -> Option<&[u8]> {
+        ciphertext_field(wire).map(|field| &field.value[1..])
+    }
+
+    /// The same message with a ciphertext in place of its data. `write` must append exactly `length` bytes.
+    pub(crate) fn with_ciphertext<E>(&self, length: usize, write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Result<Self, E> {
+        let mut wire = Vec::with_capacity(self.wire.len() - self.data.len() + FIELD_HEAD_BYTES + 1 + length);
+        let mut ordering_key = 0..0;
+        let mut copy = |wire: &mut Vec<u8>, field: Field<'_>| {
+            wire.extend_from_slice(&self.wire[field.span]);
+            if field.number == 5 {
+                ordering_key = (wire.len() - field.value.len()) as u32..wire.len() as u32;
+            }
+        };
+
+        let mut others = fields(&self.wire).map_while(Result::ok).peekable();
+        while let Some(field) = others.next_if(is_leading) {
+            copy(&mut wire, field);
+        }
+
+        put_key(&mut wire, 2, 2);
+        put_varint(&mut wire, 1 + length as u64);
+        wire.push(CIPHERTEXT_MARK);
+        write(&mut wire)?;
+
+        others.filter(|field| field.number != 1).for_each(|field| copy(&mut wire, field));
+        Ok(Self { wire: wire.into(), data: 0..0, ordering_key, attributes: self.attributes })
+    }
+
+    /// An encrypted encoding with `length` bytes of data in place of its ciphertext, if `fill` can provide them.
+    pub(crate) fn with_plaintext(encrypted: &[u8], length: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
+        let span = ciphertext_field(encrypted)?.span;
+        let mut wire = Vec::with_capacity(encrypted.len() - span.len() + FIELD_HEAD_BYTES + length);
+        wire.extend_from_slice(&encrypted[..span.start]);
+        if length > 0 {
+            put_key(&mut wire, 1, 2);
+            put_varint(&mut wire, length as u64);
+        }
+
+        let start = wire.len();
+        wire.resize(start + length, 0);
+        if !fill(&mut wire[start..]) {
+            return None;
+        }
+        wire.extend_from_slice(&encrypted[span.end..]);
+        Some(wire.into())
     }
 
     /// The encoding, without id and publish time.

@@ -19,7 +19,7 @@ pub struct Topic {
     pub labels: Labels,
     #[serde(default)]
     pub message_storage_policy: Option<StoragePolicy>,
-    /// Stored and echoed, not applied: messages are encrypted by the operator's own disk or Redis.
+    /// The key that encrypts the data of new messages.
     #[serde(default)]
     pub kms_key_name: String,
     #[serde(default)]

@@ -64,6 +64,9 @@ pub(super) async fn copy(mut source: Source, target: &mut Target<'_>) -> Result<
         while let Some(batch) = source.batch().await? {
             target.check_claim().await?;
             has_addressed |= batch.messages.iter().any(|message| EncodedMessage::recipient_of(message.wire()).is_some());
+            if batch.messages.iter().any(EncodedMessage::is_encrypted) {
+                target.exclude_older_releases()?;
+            }
             import.get_or_insert_with(|| bulk.import(group.scope.clone())).write(&batch).await?;
         }
         if let Some(import) = import {

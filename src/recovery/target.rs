@@ -213,6 +213,12 @@ impl<'b> Target<'b> {
         }
     }
 
+    /// The archive's secret does not say so itself if the first message was encrypted during the backup.
+    pub fn exclude_older_releases(&mut self) -> Result<(), Error> {
+        self.secret = self.secret.as_deref().map(secret::excluding_older_releases).transpose()?;
+        Ok(())
+    }
+
     /// Replaces the marker with the secret, which lets nodes start.
     pub async fn commit(&self) -> Result<(), EngineError> {
         self.change(Kind::System, records::SECRET, Some(self.claim), self.secret.clone(), Effect::None).await.map(drop)

@@ -18,6 +18,7 @@ const DELIVERY_ERROR: &str = "CloudPubSubDeadLetterSourceDeliveryErrorMessage";
 
 /// The message to publish for a stored one that `source` gave up after `attempts` deliveries: the same data, attributes and
 /// ordering key, with attributes that tell where it comes from. They don't count for the limits on attributes.
+/// An encrypted message gets no `error`, which could quote its data.
 ///
 /// # Errors
 /// [`MessageError`] when the stored encoding is damaged.
@@ -36,9 +37,9 @@ pub fn forwarded(
         Some((SUBSCRIPTION, source.id())),
         Some((SUBSCRIPTION_PROJECT, source.project())),
         time.as_deref().map(|time| (TOPIC_PUBLISH_TIME, time)),
-        error.map(|error| (DELIVERY_ERROR, shorten(error))),
+        error.filter(|_| !message.is_encrypted()).map(|error| (DELIVERY_ERROR, shorten(error))),
     ];
-    Ok(EncodedMessage::encode(message.data(), own.chain(added.into_iter().flatten()), message.ordering_key()))
+    Ok(message.with_only_attributes(own.chain(added.into_iter().flatten())))
 }
 
 /// Why a topic cannot both have a transform and receive the dead letters of `source`.
@@ -57,7 +58,7 @@ pub(crate) fn describe_skipped_transforms(topic: &str, source: &str) -> String {
 pub fn original(stored: Bytes) -> Result<(EncodedMessage, Option<SubscriptionName>), MessageError> {
     let message = EncodedMessage::scan_system(stored)?;
     let own = message.attributes().filter(|(key, _)| !key.starts_with(PREFIX));
-    Ok((EncodedMessage::encode(message.data(), own, message.ordering_key()), source_of(&message)))
+    Ok((message.with_only_attributes(own), source_of(&message)))
 }
 
 /// The subscription that the attributes of a forwarded message name.

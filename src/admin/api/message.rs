@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     broker::DeliveryState,
-    connector::{operations::backlog::Schedule, peek::PeekedMessage},
+    connector::{encryption::key_of, operations::backlog::Schedule, peek::PeekedMessage},
     model::EncodedMessage,
     util::rfc3339::{self, Digits},
 };
@@ -30,7 +30,8 @@ pub(super) async fn published(viewer: &Viewer, id: &str, publish_time_ms: u64, m
         attributes: message.attribute_map(),
         data: STANDARD.encode(message.data()),
         size: message.data().len(),
-        text: str::from_utf8(message.data()).ok().map(str::to_owned),
+        text: str::from_utf8(message.data()).ok().filter(|_| !message.is_encrypted()).map(str::to_owned),
+        missing_key: key_of(message.wire()).map(|key| key.to_string()),
         decoded,
     }
 }

@@ -199,6 +199,9 @@ pub(crate) struct Message {
     pub text: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decoded: Option<Decoded>,
+    /// The key version that the node needs to decrypt the data, which is then empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_key: Option<String>,
 }
 
 /// The data as its schema describes it. It has either `json` or `error`.

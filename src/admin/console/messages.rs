@@ -21,6 +21,7 @@ use crate::{
     audit::method,
     broker::DeliveryState,
     connector::{
+        encryption::key_of,
         operations::decode::Decoded,
         peek::{Found, MAX_FOUND, PeekedMessage},
         selector::{Criteria, Selector},
@@ -281,7 +282,7 @@ fn show(peeked: &PeekedMessage, decoded: Option<Decoded>, wanted: Option<Form>, 
     let (bytes, remark) = match &decoded {
         Some(Decoded { schema, json: Ok(json), .. }) => (json.as_bytes(), format!("Decoded with {schema}")),
         Some(Decoded { schema, json: Err(error), .. }) => (message.data(), format!("Cannot decode with {schema}: {error}")),
-        None => (message.data(), String::new()),
+        None => (message.data(), key_of(message.wire()).map(|key| format!("Cannot decrypt without {key}")).unwrap_or_default()),
     };
     let (form, data, is_cut) = data(bytes, wanted, most);
     Shown {

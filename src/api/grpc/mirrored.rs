@@ -152,7 +152,7 @@ async fn audit_page(
         }
         revisions.extend(Revision::of(&message));
         if audit.finds(&message, published_ms, is_addressed) {
-            let untagged = || EncodedMessage::encode(message.data(), message.attributes(), message.ordering_key());
+            let untagged = || message.with_only_attributes(message.attributes());
             found.push(if audit.invert || audit.stage { untagged() } else { message });
         }
     }

@@ -21,6 +21,7 @@ use crate::{
     auth::Requirements,
     connector::{
         Connector, ConnectorError,
+        encryption::accepting_unknown_keys,
         publish::{Duplicates, PublishRequest, check_encoded_size},
     },
     model::{access::Permission, migration::ORIGINALS_HEADER},
@@ -59,7 +60,8 @@ impl Publisher for PublisherService {
 
         let required = Requirements::create_topic(&draft);
         let work = async {
-            let topic = self.connector.resources.create_topic(draft).await.map_err(status_of)?;
+            let creation = self.connector.resources.create_topic(draft);
+            let topic = accepting_unknown_keys(self.gate.task.is_some(), creation).await.map_err(status_of)?;
             Ok(Response::new(convert::topic(topic)))
         };
         self.gate.change_requiring(required, &caller, record, work).await
@@ -72,7 +74,8 @@ impl Publisher for PublisherService {
 
         let required = Requirements::update_topic(&draft, &mask);
         let work = async {
-            let updated = self.gate.requester(&caller).update_topic(&self.connector.resources, draft, &mask, None).await;
+            let update = self.gate.requester(&caller).update_topic(&self.connector.resources, draft, &mask, None);
+            let updated = accepting_unknown_keys(self.gate.task.is_some(), update).await;
             Ok(Response::new(convert::topic(updated.map_err(admission_status)?)))
         };
         self.gate.change_requiring(required, &caller, record, work).await

@@ -144,6 +144,9 @@ fn render(message: &Message, state: &str) -> Vec<String> {
         lines.push(format!("  attributes: {}", json!(message.attributes)));
     }
     lines.push(match (&message.decoded, &message.text) {
+        _ if message.missing_key.is_some() => {
+            format!("  data: cannot be decrypted without {}", message.missing_key.as_deref().unwrap_or_default())
+        }
         (Some(Decoded { format, json: Some(decoded), .. }), _) => format!("  data ({format}): {decoded}"),
         (_, Some(data)) => format!("  data: {data}"),
         (_, None) => format!("  data (base64): {}", message.data),

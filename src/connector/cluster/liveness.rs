@@ -53,6 +53,11 @@ impl Instance {
         Self(format!("{:016x}{FEATURE_MARK}{VERSION_MARK}{}{PULSE_MARK}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
     }
 
+    /// Encryption came in the same release as the pulse.
+    pub fn can_decrypt(&self) -> bool {
+        self.0.contains(PULSE_MARK)
+    }
+
     pub(super) fn record_name(&self, function: Function) -> String {
         [function.prefix(), &self.0].concat()
     }

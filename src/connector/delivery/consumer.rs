@@ -1,5 +1,5 @@
 //! The only caller of [`Engine::lease`](crate::broker::Engine::lease): it reserves memory, leases, and applies the
-//! subscription's limits, delay, filter and transforms.
+//! subscription's limits, delay, decryption, filter and transforms.
 //!
 //! A consumer holds no memory while it waits for messages, and no messages while it waits for memory. If the messages that the
 //! broker picks do not fit, they are released unread, and the consumer queues for a permit of their size before it leases again.
@@ -14,6 +14,7 @@ use self::outcome::{Outcome, Round};
 use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
+    decrypt::is_encrypted,
     profile::{BUFFERED_BYTES, ConsumerRole, Profile, Recipient},
     read_ahead::should_read_ahead,
     subscription_state::SubscriptionState,
@@ -174,7 +175,7 @@ impl Consumer {
         }
 
         let Some((permit, messages, bytes)) = self.reserve(entry, wanted) else { return Ok(Found::Nothing) };
-        let demand = self.demand(entry, Wanted { messages, bytes, ..wanted });
+        let demand = self.demand(delivery, entry, Wanted { messages, bytes, ..wanted });
         let held_nothing = self.session.outstanding_messages() == 0;
         let room = Room::new(permit, self.profile.cost, Duration::ZERO);
         let Fetched { value: leased, memory } = match self.state.broker.lease(demand, room).await {
@@ -256,11 +257,12 @@ impl Consumer {
         self.probes = PROBES;
     }
 
-    fn demand(&self, entry: &SubscriptionEntry, wanted: Wanted) -> Demand {
+    fn demand(&self, delivery: &Delivery, entry: &SubscriptionEntry, wanted: Wanted) -> Demand {
         debug_assert!(wanted.messages > 0 && wanted.bytes > 0, "an empty result must mean that no message is available");
 
         let role = self.profile.role;
         let controls = &entry.controls;
+        let may_defer = || controls.delay.is_some() || (self.is_ordered && delivery.resources.encryption.has_begun());
         Demand {
             queue: self.state.queue.clone(),
             session: self.session.clone(),
@@ -270,7 +272,7 @@ impl Consumer {
             max_inflight: if role.delivers() { controls.max_inflight(wanted.max_inflight) } else { wanted.max_inflight },
             record_version: if role.defers() { entry.lease_version() } else { 0 },
             // A message that was leased in advance could overtake a deferred one of its key.
-            mode: if self.mode == LeaseMode::Prefetching && controls.delay.is_some() { LeaseMode::Streaming } else { self.mode },
+            mode: if self.mode == LeaseMode::Prefetching && may_defer() { LeaseMode::Streaming } else { self.mode },
             shared_window: self.shared_window,
             max_per_line: controls.delay.as_ref().and_then(|_| self.state.line_limit.get()),
             grace: self.grace.clone(),
@@ -359,6 +361,9 @@ impl Consumer {
         let mut deferred = 0;
         if role.defers() {
             deferred = self.state.defer_early(&delivery.resources, entry, batch, deadline_ms, role.delivers()).await?;
+            if batch.messages.iter().any(is_encrypted) {
+                deferred += Box::pin(delivery.decrypt(&self.state, entry, batch, role.delivers())).await;
+            }
         }
 
         if let Some(withheld) = self.grace.withhold(&batch.messages, entry.subscription.enable_message_ordering) {

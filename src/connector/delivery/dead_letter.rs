@@ -1,7 +1,10 @@
 //! Forwards messages that reached their last delivery attempt. Every node does it; the broker gives each dead letter to one
 //! of them for a while.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
@@ -132,7 +135,8 @@ impl Role for Forwarder {
                     stay_until = began + 2 * HOLD;
                 }
                 Err(error) => {
-                    warn(error.internal().unwrap_or("the broker is busy")).await;
+                    let cause = if let ConnectorError::Key(text) = &error { Some(text.as_str()) } else { error.internal() };
+                    warn(cause.unwrap_or("the broker is busy")).await;
                     stay_until = Instant::now() + HOLD;
                     backoff.wait_unless(&stop).await;
                 }
@@ -262,9 +266,10 @@ impl Delivery {
     ) -> Result<bool, ConnectorError> {
         let Some(topic) = dead_letter_topic(entry).filter(|_| !self.is_over_quota(entry)) else { return Ok(false) };
         let (mut letters, errors): (Vec<_>, Vec<_>) = failed.into_iter().map(|(letter, reason)| (letter, Some(reason))).unzip();
-        // A dead letter is the message as it was before the subscription's transforms.
-        let transformed = if entry.transforms.is_empty() { 0 } else { letters.len() };
-        for letter in &mut letters[..transformed] {
+        // A dead letter is the message as it is stored: encrypted, and before the subscription's transforms.
+        let are_as_stored = entry.transforms.is_empty() && !self.state(&entry.queue).has_encrypted_messages.load(Relaxed);
+        let changed = if are_as_stored { 0 } else { letters.len() };
+        for letter in &mut letters[..changed] {
             let from = letter.token.sequence;
             let request =
                 broker::PeekRequest { queue: entry.queue.clone(), from, max_messages: 1, max_bytes: u64::from(u32::MAX) };

@@ -55,11 +55,12 @@ impl Delivery {
                 }
                 Transformed::Dropped => Verdict::Ack,
                 Transformed::Failed { function, reason } => {
+                    let state = self.state(&entry.queue);
+                    let reason = state.disclose(&reason);
                     tracing::debug!(subscription = %name, "message transform {function}: {reason}");
                     let (id, _) = EncodedMessage::sealed(&leased.message).unwrap_or_default();
-                    let state = self.state(&entry.queue);
                     add(&state.meter.transform_failures, 1);
-                    state.activity.transform_failed(name, entry.version, &function, &reason, id, self.broker.now_ms());
+                    state.activity.transform_failed(name, entry.version, &function, reason, id, self.broker.now_ms());
                     failed_keys.extend((key != 0).then_some(key));
                     Verdict::Nack(backoff(entry, leased.token.attempt))
                 }

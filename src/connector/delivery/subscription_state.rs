@@ -2,7 +2,10 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -24,11 +27,14 @@ use super::{
 use crate::{
     broker::{Engine, EngineError, Outcome, QueueRef},
     budget::Account,
-    connector::observer::{
-        activity::Activity,
-        meters::SubscriptionMeter,
-        traffic::{Flow, Traffic},
-        uses::Use,
+    connector::{
+        encryption::WITHHELD,
+        observer::{
+            activity::Activity,
+            meters::SubscriptionMeter,
+            traffic::{Flow, Traffic},
+            uses::Use,
+        },
     },
     util::retry::Throttle,
 };
@@ -50,6 +56,8 @@ pub(crate) struct SubscriptionState {
     /// For failures that recur with every message.
     pub warnings: Throttle,
     pub(super) dead_letter_warnings: Throttle,
+    /// A message that this node has leased was encrypted. Nothing shows that once it is decrypted.
+    pub(super) has_encrypted_messages: AtomicBool,
     pub(super) signer: Signer,
     pub(super) acks: Arc<Lane<Acks>>,
     pub(super) in_order: Arc<InOrder>,
@@ -106,6 +114,7 @@ impl Delivery {
             name,
             warnings: Throttle::default(),
             dead_letter_warnings: Throttle::default(),
+            has_encrypted_messages: AtomicBool::new(false),
             queue: queue.clone(),
             signer: Signer::new(self.resources.keyring.clone(), self.options.node_id.clone(), queue),
             meter: self.observer.meters.subscriptions.get(&queue.channel),
@@ -122,6 +131,11 @@ impl Delivery {
 }
 
 impl SubscriptionState {
+    /// What may be logged or stored of an error's text that could quote a delivered message.
+    pub fn disclose<'a>(&self, text: &'a str) -> &'a str {
+        if !text.is_empty() && self.has_encrypted_messages.load(Relaxed) { WITHHELD } else { text }
+    }
+
     pub(super) fn count_sent(&self, profile: &Profile, messages: usize, bytes: usize) {
         if let ConsumerRole::Deliver(by) = profile.role
             && messages > 0

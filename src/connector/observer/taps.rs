@@ -2,11 +2,12 @@
 //!
 //! Reading the backlog would miss messages that are acknowledged immediately. Instead, each node copies the matching messages
 //! that it publishes into a bounded buffer, a tap, which the tail polls. A full tap skips messages and never delays a publisher.
+//! Replies pass through the broker, so a tap keeps encrypted messages as they are stored.
 
 use std::{
     collections::HashMap,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -19,7 +20,10 @@ use tokio::time::Instant;
 
 use crate::{
     broker::{Appended, QueueRef, TopicRef},
-    connector::selector::{Criteria, Selector},
+    connector::{
+        encryption::Encryption,
+        selector::{Criteria, Selector},
+    },
     model::EncodedMessage,
     rules::filter::Filter,
 };
@@ -37,6 +41,9 @@ pub(in crate::connector) struct TapRequest {
     pub id: u64,
     pub scope: TapScope,
     pub criteria: Criteria,
+    /// The search text in encrypted form, because it is likely to be a part of a message. A node that cannot read it ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub concealed_text: Option<String>,
 }
 
 /// The incarnations of a topic and, optionally, of one subscription with its filter.
@@ -82,9 +89,19 @@ pub(in crate::connector) struct Taps {
     /// Spares publishers the lock while there are no taps.
     in_use: AtomicBool,
     taps: RwLock<HashMap<u64, Arc<Tap>>>,
+    encryption: OnceLock<Arc<Encryption>>,
 }
 
 impl Taps {
+    pub fn decrypt_with(&self, encryption: Arc<Encryption>) {
+        self.encryption.get_or_init(|| encryption);
+    }
+
+    fn may_match(&self, selector: &Selector, message: &EncodedMessage) -> bool {
+        let encryption = self.encryption.get().filter(|_| message.is_encrypted());
+        selector.may_match(message) || encryption.is_some_and(|keys| selector.may_match(&keys.readable(message.clone())))
+    }
+
     /// Copies stored messages to the taps that want them. `recipient` is their single recipient, if they have one.
     pub fn offer(&self, topic: &TopicRef, recipient: Option<&QueueRef>, messages: &[EncodedMessage], appended: &Appended) {
         if !self.in_use.load(Relaxed) {
@@ -98,7 +115,7 @@ impl Taps {
         let taps: Vec<Arc<Tap>> = self.taps.read().values().filter(applies).cloned().collect();
         for tap in taps {
             for (message, id) in messages.iter().zip(&appended.message_ids) {
-                if tap.filter.as_ref().is_none_or(|filter| filter.matches(message)) && tap.selector.may_match(message) {
+                if tap.filter.as_ref().is_none_or(|filter| filter.matches(message)) && self.may_match(&tap.selector, message) {
                     let mut buffer = tap.buffer.lock();
                     buffer.matched += 1;
                     if buffer.messages.len() < MAX_MESSAGES && buffer.bytes < MAX_BYTES {
@@ -114,7 +131,11 @@ impl Taps {
     pub fn drain(self: &Arc<Self>, request: &TapRequest) -> Option<TapReply> {
         let mut taps = self.taps.write();
         if taps.len() < MAX_TAPS && !taps.contains_key(&request.id) {
-            let (scope, selector) = (request.scope.clone(), Selector::new(request.criteria.clone()).ok()?);
+            let mut criteria = request.criteria.clone();
+            if let Some(text) = request.concealed_text.as_deref().and_then(|text| self.encryption.get()?.reveal(text)) {
+                criteria.contains = text;
+            }
+            let (scope, selector) = (request.scope.clone(), Selector::new(criteria).ok()?);
             let filter = (!scope.filter.is_empty()).then(|| Filter::parse(&scope.filter)).transpose().ok()?;
             taps.insert(
                 request.id,

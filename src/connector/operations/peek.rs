@@ -49,7 +49,7 @@ pub struct PeekedMessage {
     pub message_id: String,
     /// Milliseconds since the epoch.
     pub publish_time_ms: u64,
-    /// As it is stored: transforms of the subscription are applied on delivery.
+    /// As it is stored, but decrypted: transforms of the subscription are applied on delivery. It has no data if its key is missing.
     pub message: EncodedMessage,
 }
 
@@ -127,6 +127,7 @@ impl Operations {
             if entry.filter.as_ref().is_some_and(|filter| !filter.matches(&message)) {
                 continue;
             }
+            let message = self.resources.encryption.readable(message);
             let (place, standing, failures) = (peeked.sequence, peeked.standing, peeked.failures);
             messages.push(PeekedMessage { place, standing, failures, message_id, publish_time_ms, message });
         }

@@ -23,6 +23,7 @@ use crate::{
             profile::Profile,
             screen::note_settled,
         },
+        encryption::{WITHHELD, key_of},
         observer::traffic::Flow,
         publish::{self, Duplicates, PublishRequest},
         selector::Selector,
@@ -378,8 +379,14 @@ impl Redrive {
             return Ok(None);
         }
         self.unseen.remove(id);
-        if !self.operations.selects(&self.selector, id, &stored).await {
-            return Ok(None);
+        // A message moves in its encrypted form, so only a search and another topic's rules need its key.
+        let readable = self.operations.resources.encryption.readable(stored);
+        let lacks_key = key_of(readable.wire()).map(|key| format!("the message cannot be decrypted without {key}"));
+        if !self.operations.selects(&self.selector, id, &readable).await {
+            return lacks_key.filter(|_| !self.selector.contains.is_empty()).map_or(Ok(None), Err);
+        }
+        if let Some(reason) = lacks_key.filter(|_| matches!(self.to, Destination::Topic(_))) {
+            return Err(reason);
         }
         if publish_time_ms > self.result.cutoff_ms {
             let is_ahead = publish_time_ms > self.operations.broker.now_ms() + CLOCK_MARGIN_MS;
@@ -493,11 +500,20 @@ impl Redrive {
                 PublishRequest::accepted(publish::Destination::Topic(name), &messages)
             }
             Target::Topic(name) => {
-                encoded = messages.iter().map(|message| message.wire().clone()).collect();
-                PublishRequest::new(name, &encoded).with_duplicates(Duplicates::Never)
+                let encryption = &operations.resources.encryption;
+                encoded = messages.iter().map(|message| encryption.readable(message.clone()).wire().clone()).collect();
+                PublishRequest::new(name, &encoded).with_duplicates(Duplicates::Never).decrypted_from(&messages)
             }
         };
-        operations.publisher.publish(request).await?;
+        operations.publisher.publish(request).await.map_err(|error| match error {
+            // The console stores the reasons in the broker.
+            ConnectorError::Transform(_) | ConnectorError::SchemaViolation(_)
+                if messages.iter().any(EncodedMessage::is_encrypted) =>
+            {
+                ConnectorError::Text(format!("its transforms or its schema rejected a message; {WITHHELD}"))
+            }
+            error => error,
+        })?;
         if let Some(redriver) = &self.redriver
             && self.reached.insert(target.clone())
         {

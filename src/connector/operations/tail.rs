@@ -72,9 +72,18 @@ pub(crate) struct Tail {
 
 impl Tail {
     /// The tail includes the messages that are published after its first poll.
-    pub async fn new(operations: Arc<Operations>, source: Source, criteria: Criteria) -> Result<Self, ConnectorError> {
+    pub async fn new(operations: Arc<Operations>, source: Source, mut criteria: Criteria) -> Result<Self, ConnectorError> {
         let selector = Selector::new(criteria.clone())?;
-        let request = TapRequest { id: rand::random(), scope: source.resolve(&operations.resources).await?, criteria };
+        let concealed_text = match criteria.contains.as_str() {
+            "" => None,
+            text => operations.resources.encryption.conceal(text)?,
+        };
+        if concealed_text.is_some() {
+            criteria.contains.clear();
+        }
+
+        let request =
+            TapRequest { id: rand::random(), scope: source.resolve(&operations.resources).await?, criteria, concealed_text };
         Ok(Self { operations, source, request, selector, matched: HashMap::new(), polled: Instant::now() })
     }
 
@@ -97,7 +106,7 @@ impl Tail {
                 let wire = STANDARD
                     .decode(encoded)
                     .map_err(|error| ConnectorError::Internal(format!("reply of node {node}: {error}")))?;
-                let message = EncodedMessage::scan_system(wire.into())?;
+                let message = self.operations.resources.encryption.readable(EncodedMessage::scan_system(wire.into())?);
                 if self.operations.selects(&self.selector, &id.to_string(), &message).await {
                     page.messages.push((publish_time_ms, id, message));
                 }

@@ -71,6 +71,7 @@ pub(super) struct UniqueMessages<'a> {
 }
 
 /// A message that was left out. Both fields are indexes into the request.
+#[derive(Clone)]
 struct Repeat {
     index: u32,
     first_copy: u32,
@@ -94,6 +95,11 @@ impl<'a> UniqueMessages<'a> {
         }
         unique.keys = Some(Keys { hashes, window_ms: settings.window.as_millis() as u64, limit: MAX_KEYS });
         unique
+    }
+
+    /// The same with another form of each message.
+    pub fn with_messages(&self, messages: Vec<EncodedMessage>) -> UniqueMessages<'static> {
+        UniqueMessages { messages: messages.into(), keys: self.keys.clone(), repeats: self.repeats.clone() }
     }
 
     /// How many messages were left out.

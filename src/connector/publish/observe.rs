@@ -9,6 +9,7 @@ use crate::{
     broker::{Appended, engine::deduplication::without},
     connector::{
         ConnectorError, TopicEntry,
+        encryption::WITHHELD,
         observer::{Observer, traces::kind, traffic::Flow},
         resources::route::Route,
     },
@@ -120,13 +121,15 @@ impl Publisher {
     }
 }
 
-pub(super) fn end_span(span: Box<telemetry::Batch<'_>>, published: &Result<Vec<u64>, ConnectorError>) {
+/// A transform's error can quote the data, so a node that `has_keys` keeps it from the collector.
+pub(super) fn end_span(span: Box<telemetry::Batch<'_>>, published: &Result<Vec<u64>, ConnectorError>, has_keys: bool) {
     let facts = |index: usize| {
         let id = published.as_ref().ok().and_then(|ids| ids.get(index));
         Facts { message_id: id.map_or_else(String::new, u64::to_string), delivery_attempt: 0 }
     };
     match published {
         Ok(_) => span.end(facts, None),
+        Err(error @ ConnectorError::Transform(_)) if has_keys => span.end(facts, Some((&kind(error), WITHHELD))),
         Err(error) => span.end(facts, Some((&kind(error), &error.to_string()))),
     }
 }

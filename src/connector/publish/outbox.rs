@@ -29,7 +29,7 @@ const TURN: Duration = Duration::from_secs(1);
 /// The reason to store with a rejected row. An error that a retry may resolve is passed on.
 pub(crate) fn reason(error: ConnectorError) -> Result<String, ConnectorError> {
     match error {
-        ConnectorError::Contended | ConnectorError::Closing => Err(error),
+        ConnectorError::Contended | ConnectorError::Closing | ConnectorError::Key(_) => Err(error),
         _ if error.internal().is_some() => Err(error),
         ConnectorError::SchemaViolation(ref violation) => Ok(format!("{error} {}", violation.revision_info)),
         _ => Ok(error.to_string()),
@@ -67,9 +67,10 @@ impl Publisher {
             }
             return Ok(outbox.transfer(transfer(reasons, None)).await.map(drop)?);
         }
+        let unique = UniqueMessages::new(topic, &messages, hashes);
+        let unique = self.encrypt(&resolved, &unique, None).await?.ok_or(ConnectorError::Contended)?;
         let mut hold = None;
         let route = self.route(&resolved, &mut hold).await?.ok_or(ConnectorError::Contended)?;
-        let unique = UniqueMessages::new(topic, &messages, hashes);
         let selected = route.filters.select(&unique.messages);
         let observation = Observation::new(&route, &unique, &selected, None);
         let (targets, matches) = targets(&route, selected, unique.messages.len(), None);

@@ -24,6 +24,8 @@ pub(crate) struct PublishRequest<'a> {
     pub(super) may_use_reserve: bool,
     /// The memory of the client's request. It grows by the results of transforms and filters.
     pub(super) reservation: Option<&'a Arc<Reservation>>,
+    /// Empty, or for each new message the stored one that it was decrypted from. It is encrypted with the same key version.
+    pub(super) originals: &'a [EncodedMessage],
 }
 
 #[derive(Clone, Copy)]
@@ -62,6 +64,7 @@ impl<'a> PublishRequest<'a> {
             duplicates: Duplicates::SameKey,
             may_use_reserve: false,
             reservation: None,
+            originals: &[],
         }
     }
 
@@ -73,6 +76,7 @@ impl<'a> PublishRequest<'a> {
             duplicates: Duplicates::Never,
             may_use_reserve: false,
             reservation: None,
+            originals: &[],
         }
     }
 
@@ -82,6 +86,10 @@ impl<'a> PublishRequest<'a> {
 
     pub fn with_reservation(self, reservation: Option<&'a Arc<Reservation>>) -> Self {
         Self { reservation, ..self }
+    }
+
+    pub fn decrypted_from(self, originals: &'a [EncodedMessage]) -> Self {
+        Self { originals, ..self }
     }
 
     pub fn using_reserve(self) -> Self {

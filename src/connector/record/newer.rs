@@ -8,7 +8,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{FORMAT, Format};
+use super::{format_of, newest_format};
 use crate::broker::{Engine, EngineError, Kind, Record, engine::pages::Pages};
 
 /// Notified when any code in this process fails to decode a newer record.
@@ -19,14 +19,15 @@ const RECHECK: Duration = Duration::from_secs(2);
 
 pub(super) fn unsupported(record: &Record, format: u32) -> EngineError {
     EngineError::UnsupportedVersion(format!(
-        "record {} has format {format}, and this release reads formats up to {FORMAT}; upgrade Landline",
-        record.name
+        "record {} has format {format}, and this release reads formats up to {}; upgrade Landline",
+        record.name,
+        newest_format(record)
     ))
 }
 
 fn check(record: &Record) -> Option<EngineError> {
-    let Format { format } = serde_json::from_slice(&record.body).ok()?;
-    (format > FORMAT).then(|| unsupported(record, format))
+    let format = format_of(record)?;
+    (format > newest_format(record)).then(|| unsupported(record, format))
 }
 
 /// Finds a newer record, trying the one that was found last before reading them all.

@@ -28,6 +28,7 @@ use crate::{
     broker::{Change, Engine, EngineError, Event, Kind, QueueRef, Record, TopicRef},
     connector::{
         ConnectorError,
+        encryption::{KeyHistory, TopicKey},
         observer::meters::{Meters, TopicMeter},
         record,
         transforms::{Pipeline, pipeline},
@@ -68,6 +69,7 @@ pub struct TopicEntry {
     /// The enabled transforms.
     pub(in crate::connector) transforms: Pipeline,
     pub(in crate::connector) deduplication: Option<Deduplication>,
+    key_history: KeyHistory,
     meter: OnceLock<Arc<TopicMeter>>,
     pub(in crate::connector) route: RouteCache,
 }
@@ -96,7 +98,7 @@ pub struct SubscriptionEntry {
 }
 
 impl TopicEntry {
-    fn new(StoredTopic { topic, exact_durations, .. }: StoredTopic, version: u64) -> Self {
+    fn new(StoredTopic { topic, exact_durations, key_history, .. }: StoredTopic, version: u64) -> Self {
         let reference = topic_ref(&topic.name, topic.incarnation);
         let transforms = pipeline(&topic.message_transforms);
         let deduplication = Deduplication::of(&topic);
@@ -107,9 +109,14 @@ impl TopicEntry {
             topic,
             exact_durations,
             version,
+            key_history,
             meter: OnceLock::new(),
             route: RouteCache::default(),
         }
+    }
+
+    pub(crate) fn key(&self) -> TopicKey<'_> {
+        TopicKey { topic: &self.topic, history: &self.key_history }
     }
 
     /// Its counters, looked up once.

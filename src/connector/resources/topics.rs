@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Resources,
-    catalog::topic_ref,
+    catalog::{TopicEntry, topic_ref},
     exact_durations::{ExactDuration, ExactDurations},
     listing::{Listing, Page, PageRequest, Window, check_project},
     mask::{Path, Paths, copy_part, merge, path},
@@ -18,6 +18,7 @@ use crate::{
     connector::{
         ConnectorConfig, ConnectorError,
         draft::{DELETED_SCHEMA, SchemaDraft, Span, TopicDraft},
+        encryption::{KeyHistory, TopicKey},
         record,
         retry_budget::RetryBudget,
     },
@@ -108,6 +109,14 @@ pub(crate) struct StoredTopic {
     /// See [`expiry`](Self::expiry).
     #[serde(default, rename = "expiry", skip_serializing_if = "Option::is_none")]
     pub checked_expiry: Option<ExpiryRule>,
+    #[serde(default, rename = "encryption", skip_serializing_if = "KeyHistory::is_empty")]
+    pub key_history: KeyHistory,
+}
+
+impl StoredTopic {
+    pub fn key(&self) -> TopicKey<'_> {
+        TopicKey { topic: &self.topic, history: &self.key_history }
+    }
 }
 
 /// The change that writes a topic's record, if what it expects is there.
@@ -180,7 +189,7 @@ fn blank(name: TopicName) -> StoredTopic {
         message_retention_ms: None,
         message_transforms: Vec::new(),
     };
-    StoredTopic { topic, exact_durations: ExactDurations::default(), checked_expiry: None }
+    StoredTopic { topic, exact_durations: ExactDurations::default(), checked_expiry: None, key_history: KeyHistory::default() }
 }
 
 /// A random number for a new resource, never 0.
@@ -201,6 +210,11 @@ impl Resources {
         }
         topic.check_expiry(&Labels::new(), true, self.broker.now_ms())?;
         self.check_new_transforms(None, &topic.topic).await?;
+        if let Err(error) = self.encryption.accept(&topic.topic, &mut topic.key_history) {
+            // Applications that create their topic at each start must keep working.
+            let exists = self.catalog.version(Kind::Topic, name.as_str()).await?.is_some();
+            return Err(if exists { ConnectorError::exists(&name) } else { error });
+        }
 
         let change = written(&topic, Expect::Absent)?;
         match self.catalog.change(change).await {
@@ -314,6 +328,9 @@ impl Resources {
                 }
             }
             self.check_new_transforms(Some(&before), &next.topic).await?;
+            if next.topic.kms_key_name != before.kms_key_name {
+                self.encryption.accept(&next.topic, &mut next.key_history)?;
+            }
 
             match self.catalog.change(written(&next, Expect::Version(version))?).await {
                 Ok(_) => {
@@ -337,6 +354,25 @@ impl Resources {
             found => found?,
         };
         match self.catalog.change(written(&topic, Expect::Version(version))?).await {
+            Ok(_) | Err(EngineError::Gone | EngineError::Conflict(_)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Stores the history unless the topic has changed since `entry` was read. Either way, the caller must look the topic up again.
+    pub(in crate::connector) async fn record_key_history(
+        &self,
+        entry: &TopicEntry,
+        key_history: KeyHistory,
+    ) -> Result<(), ConnectorError> {
+        let name = &entry.topic.name;
+        self.catalog.forget_topic(name.as_str());
+
+        let (stored, version) = self.read_stored_topic(name).await?;
+        if version != entry.version {
+            return Ok(());
+        }
+        match self.catalog.change(written(&StoredTopic { key_history, ..stored }, Expect::Version(version))?).await {
             Ok(_) | Err(EngineError::Gone | EngineError::Conflict(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }

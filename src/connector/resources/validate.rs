@@ -207,7 +207,7 @@ pub fn expire_time_ms(given: Option<Span>, now_ms: u64) -> Result<u64, Connector
     Ok(at_ms)
 }
 
-/// The name of a KMS key: empty, or `projects/*/locations/*/keyRings/*/cryptoKeys/*`. Stored and echoed, not applied.
+/// The name of a KMS key: empty, or `projects/*/locations/*/keyRings/*/cryptoKeys/*`.
 pub fn kms_key_name(name: &str) -> Result<String, ConnectorError> {
     const COLLECTIONS: [&str; 4] = ["projects", "locations", "keyRings", "cryptoKeys"];
     let parts: Vec<_> = name.splitn(2 * COLLECTIONS.len() + 1, '/').collect();

@@ -1,5 +1,16 @@
 use super::*;
-use crate::model::StoragePolicy;
+use crate::model::{
+    StoragePolicy,
+    encryption::{EncryptionKey, EncryptionKeys, KeyVersion},
+    projects::Projects,
+};
+
+const KEY: &str = "projects/p/locations/l/keyRings/r/cryptoKeys/k";
+
+fn add_key(rig: &Rig) {
+    let key = EncryptionKey { versions: vec![KeyVersion::new(1, [7; 32])], projects: Projects(["p1".to_owned()].into()) };
+    rig.connector.encryption.set_keys(EncryptionKeys { keys: [(KEY.to_owned(), key)].into(), default_key: None });
+}
 
 fn text<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     result.unwrap_err().to_string()
@@ -8,13 +19,14 @@ fn text<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
 #[tokio::test]
 async fn a_topic_is_created_once_read_and_deleted_once() {
     let rig = Rig::new().await;
+    add_key(&rig);
     let draft = TopicDraft {
         labels: [("env".to_owned(), "prod".to_owned())].into(),
         message_storage_policy: Some(StoragePolicy {
             allowed_persistence_regions: vec!["europe-west1".into()],
             enforce_in_transit: true,
         }),
-        kms_key_name: "projects/p/locations/l/keyRings/r/cryptoKeys/k".into(),
+        kms_key_name: KEY.into(),
         message_retention: Some(Span::seconds(3600)),
         ..topic_draft("t11")
     };
@@ -163,10 +175,11 @@ async fn page_tokens_of_other_lists_and_made_up_ones_are_refused() {
 #[tokio::test]
 async fn concurrent_updates_of_different_fields_all_hold() {
     let rig = Rig::new().await;
+    add_key(&rig);
     rig.topic("t11").await;
     let retention = TopicDraft { message_retention: Some(Span::seconds(700)), ..topic_draft("t11") };
     let labels = TopicDraft { labels: [("a".to_owned(), "1".to_owned())].into(), ..topic_draft("t11") };
-    let key = TopicDraft { kms_key_name: "projects/p/locations/l/keyRings/r/cryptoKeys/k".into(), ..topic_draft("t11") };
+    let key = TopicDraft { kms_key_name: KEY.into(), ..topic_draft("t11") };
     let (a, b) = (rig.connector.clone(), rig.second_node().await);
     let masks = [mask(&["message_retention_duration"]), mask(&["labels"]), mask(&["kms_key_name"])];
     let (x, y, z) =

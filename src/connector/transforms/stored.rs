@@ -56,7 +56,7 @@ impl Transforms {
     }
 
     /// The error of each message that the transforms fail on. A failed delivery stores no reason, so the functions run again.
-    /// Messages that get no turn within `time` have no error.
+    /// Messages that are encrypted or get no turn within `time` have no error.
     pub async fn errors_of(
         &self,
         owner: &str,
@@ -70,7 +70,7 @@ impl Transforms {
         }
         let until = Instant::now() + time;
         for (Leased { message, .. }, slot) in messages.iter().zip(&mut errors) {
-            let Some(input) = input(message) else { continue };
+            let Some(input) = input(message).filter(|input| !input.message.is_encrypted()) else { continue };
             let run = self.pool.run(owner, transforms, std::slice::from_ref(&input), until);
             // The pool itself waits longer for a function that does not end.
             let Ok(outcomes) = tokio::time::timeout_at(until.into(), run).await else { break };

@@ -321,7 +321,8 @@ impl<const FILES: bool> Exporter<FILES> {
         let is_new = state.status.fault.as_ref().is_none_or(|known| known.kind != fault.kind);
         if !self.stop.is_cancelled() && (self.subscription.warnings.is_due() || is_new) {
             tracing::warn!(state = fault.kind.state(), reason = fault.reason, "the export is paused");
-            state.status.fault = Some(fault);
+            let detail = self.subscription.disclose(&fault.detail).to_owned();
+            state.status.fault = Some(Fault { detail, ..fault });
         }
     }
 
@@ -378,13 +379,14 @@ impl<const FILES: bool> Exporter<FILES> {
                 Outcome::Pending if state.is_paused || outcomes.is_abandoned => Verdict::Release,
                 Outcome::Pending => Verdict::Keep,
                 Outcome::Failed(reason) => {
+                    let reason = self.subscription.disclose(reason);
                     if state.status.failure.as_ref().is_none_or(|(at_ms, _)| at_ms + REPORT_INTERVAL_MS <= now_ms) {
-                        state.status.failure = Some((now_ms, reason.clone()));
+                        state.status.failure = Some((now_ms, reason.to_owned()));
                         state.status.failed_message_id = EncodedMessage::sealed(&leased.message).map_or("", |(id, _)| id).into();
                     }
                     if policy.is_some_and(|policy| leased.delivery_attempt >= policy.max_delivery_attempts) {
                         last_attempts.push(index);
-                        letters.push((leased.clone(), reason.clone()));
+                        letters.push((leased.clone(), reason.to_owned()));
                     }
                     // From 100 ms to a minute, unless the attempts are limited.
                     let doublings = if policy.is_some() { 0 } else { leased.token.attempt.saturating_sub(1).min(10) };

@@ -80,7 +80,6 @@ async fn a_topic_echoes_what_was_set(backend: Backend) {
         let request = Topic {
             name: api.topic("orders"),
             labels: [("env".to_owned(), "test".to_owned())].into(),
-            kms_key_name: "projects/p1/locations/eu/keyRings/r/cryptoKeys/k".into(),
             message_retention_duration: Some(Duration { seconds: 3600, nanos: 500_000_000 }),
             ..Default::default()
         };

@@ -41,6 +41,7 @@ const CONNECTOR_PARTS: &[(&str, &str)] = &[
     ("transforms", "Transforms"),
     ("peers", "Peers"),
     ("observer", "Observer"),
+    ("encryption", "Encryption"),
 ];
 
 /// The Redis engine's parts from top to bottom. None may name a part above it.

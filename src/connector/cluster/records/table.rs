@@ -35,6 +35,10 @@ system_records! {
     DATA_ID = "data-id", written_by: "connector::data_id", backed_up: false;
     /// Marks a topic whose log may hold messages for only some subscriptions. A restore writes its own markers.
     ADDRESSED_TOPICS = "addressed/", written_by: "connector::addressed", backed_up: false;
+    /// Followed by a process's instance ID. The IDs of its key versions.
+    ENCRYPTION_NODES = "encryption/nodes/", written_by: "connector::encryption::agreement", backed_up: false;
+    /// The key versions that are in use, and the destroyed ones whose messages have left the backlogs.
+    ENCRYPTION_VERSIONS = "encryption/versions", written_by: "connector::encryption::agreement", backed_up: false;
     /// The progress of an unfinished partial restore.
     RESTORES = "restores/", written_by: "connector::resources::checkpoints", backed_up: false;
     /// Followed by a subscription's incarnation. The latest fault of its export.

@@ -1,0 +1,140 @@
+//! This node's keys and what it knows of the other nodes', and which versions may be used as a result.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::cipher::{KeyLabel, Version};
+use crate::{
+    connector::cluster::liveness::Instance,
+    model::encryption::{EncryptionKeys, KeyId},
+};
+
+#[derive(Default)]
+pub(super) struct Keys {
+    pub file: EncryptionKeys,
+    pub held: BTreeMap<KeyId, Arc<Version>>,
+    pub destroyed: BTreeSet<KeyId>,
+}
+
+impl Keys {
+    pub fn new(file: EncryptionKeys) -> Self {
+        let mut keys = Self::default();
+        for (name, key) in &file.keys {
+            for version in &key.versions {
+                let Some(secret) = &version.secret else {
+                    keys.destroyed.insert(version.id);
+                    continue;
+                };
+                let label = KeyLabel { name: name.clone(), version: version.number, id: version.id };
+                keys.held.insert(version.id, Arc::new(Version::new(label, secret)));
+            }
+        }
+        Self { file, ..keys }
+    }
+
+    pub fn has_any(&self) -> bool {
+        !self.file.keys.is_empty()
+    }
+
+    pub fn allows(&self, name: &str, project: &str) -> bool {
+        self.file.keys.get(name).is_some_and(|key| key.allows(project))
+    }
+
+    /// Newest first.
+    fn ids_of<'a>(&'a self, name: &str) -> impl Iterator<Item = KeyId> + use<'a> {
+        self.file.keys.get(name).into_iter().flat_map(|key| key.versions.iter().rev()).map(|version| version.id)
+    }
+
+    pub fn holdings(&self) -> Holdings {
+        Holdings {
+            held: self.held.keys().copied().collect(),
+            destroyed: self.destroyed.clone(),
+            default_key: self.file.default_key.clone(),
+            default_versions: self.file.default_key.iter().flat_map(|name| self.ids_of(name)).collect(),
+        }
+    }
+}
+
+/// What a node tells the others about its keys. A node that tells nothing has none.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Holdings {
+    held: BTreeSet<KeyId>,
+    destroyed: BTreeSet<KeyId>,
+    default_key: Option<String>,
+    default_versions: BTreeSet<KeyId>,
+}
+
+/// What the nodes have recorded about versions.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Ledger {
+    /// Every node had these at some time. They stay in use if a node joins without them.
+    pub in_use: BTreeSet<KeyId>,
+    /// The messages of these destroyed versions have been removed from all backlogs.
+    pub swept: BTreeSet<KeyId>,
+}
+
+/// The broker's records, as this node last read them.
+#[derive(Default)]
+pub(super) struct Agreement {
+    /// The other live nodes.
+    pub nodes: BTreeMap<Instance, Holdings>,
+    /// A node may be running although its heartbeat has expired, as after an outage of the broker.
+    pub is_uncertain: bool,
+    /// Releases that cannot decrypt no longer start on this broker.
+    pub excludes_older_releases: bool,
+    pub ledger: Ledger,
+    pub ledger_version: u64,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct View {
+    pub keys: Arc<Keys>,
+    pub agreement: Arc<Agreement>,
+}
+
+impl View {
+    /// The versions that this node has and that no node has destroyed, newest first.
+    pub fn enabled<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
+        let is_destroyed = move |id: &KeyId| self.agreement.nodes.values().any(|node| node.destroyed.contains(id));
+        self.keys.ids_of(name).filter(move |id| !is_destroyed(id)).filter_map(move |id| self.keys.held.get(&id))
+    }
+
+    /// The newest version that is in use or may be put to use.
+    pub fn newest_shared(&self, name: &str) -> Option<Arc<Version>> {
+        self.enabled(name).find(|version| self.is_in_use(version) || self.is_on_every_node(version.label.id)).cloned()
+    }
+
+    pub fn is_in_use(&self, version: &Version) -> bool {
+        self.agreement.excludes_older_releases && self.agreement.ledger.in_use.contains(&version.label.id)
+    }
+
+    pub fn is_on_every_node(&self, id: KeyId) -> bool {
+        !self.agreement.is_uncertain && self.nodes_without(id).next().is_none()
+    }
+
+    pub fn nodes_without(&self, id: KeyId) -> impl Iterator<Item = &Instance> {
+        self.agreement.nodes.iter().filter(move |(_, node)| !node.held.contains(&id)).map(|(instance, _)| instance)
+    }
+
+    pub fn is_erased(&self, id: KeyId) -> bool {
+        self.keys.destroyed.contains(&id) && self.agreement.nodes.values().all(|node| !node.held.contains(&id))
+    }
+
+    /// A node without a default key follows another's once that is in use, so that it stores no plain text in its place.
+    pub fn default_key(&self) -> Option<&str> {
+        let in_use = &self.agreement.ledger.in_use;
+        let of_others = || self.agreement.nodes.values().find(|node| !node.default_versions.is_disjoint(in_use));
+        self.keys.file.default_key.as_deref().or_else(|| of_others()?.default_key.as_deref())
+    }
+
+    /// Whether another node has a default key other than this one.
+    pub fn has_other_default_than(&self, name: &str) -> bool {
+        self.agreement.nodes.values().any(|node| node.default_key.as_ref().is_some_and(|other| other != name))
+    }
+}
