@@ -12,6 +12,7 @@ mod cutover;
 mod destination;
 mod display;
 mod emulator;
+mod encryption_keys;
 pub mod error;
 pub mod exit;
 mod finality;

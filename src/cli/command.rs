@@ -11,6 +11,7 @@ use super::{
     check_config::{self, CheckConfig},
     completions, cutover,
     emulator::{self, Emulator},
+    encryption_keys,
     healthcheck::{self, Healthcheck},
     import::{self, Import},
     init::{
@@ -57,6 +58,9 @@ pub(crate) enum Command {
     /// Create, import, list and revoke service account keys
     #[command(subcommand)]
     Keys(Keys),
+    /// Create, rotate and destroy the keys that encrypt messages
+    #[command(subcommand)]
+    EncryptionKeys(encryption_keys::Verb),
     /// Show the backlog of a subscription
     Inspect(Inspect),
     /// Apply a resource file to a Pub/Sub endpoint, showing the differences first
@@ -123,6 +127,7 @@ impl Command {
             Self::CheckConfig(flags) => check_config::run(flags, sources).map(succeeded)?,
             Self::Healthcheck(flags) => healthcheck::run(flags, sources.for_tool()?).map(succeeded)?,
             Self::Keys(verb) => keys::run(verb, &sources.for_tool()?).map(succeeded)?,
+            Self::EncryptionKeys(verb) => encryption_keys::run(verb, &sources.for_tool()?)?,
             Self::Inspect(flags) => inspect::inspect(flags, &sources.for_tool()?).map(succeeded)?,
             Self::Apply(flags) => apply::run(flags)?,
             Self::Import(flags) => import::run(flags).map(succeeded)?,

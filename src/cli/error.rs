@@ -6,6 +6,7 @@ use super::{
     admin_client::AdminSetupError,
     apply::ApplyError,
     display::DisplayError,
+    encryption_keys::EncryptionKeysError,
     healthcheck::HealthError,
     import::ImportError,
     init::InitError,
@@ -68,6 +69,8 @@ pub(crate) enum CommandError {
     CheckDirectory(#[source] InitError),
     #[error(transparent)]
     Cutover(Box<mirror::error::Error>),
+    #[error("encryption-keys: {0}")]
+    EncryptionKeys(#[source] EncryptionKeysError),
     #[error("import: {0}")]
     Import(#[from] ImportError),
     #[error("init: {0}")]

@@ -4,7 +4,7 @@ use clap::Command;
 
 /// A command that is not listed here appears under "Other".
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run a node", &["serve", "emulator", "init", "secrets", "check-config", "healthcheck", "keys"]),
+    ("Run a node", &["serve", "emulator", "init", "secrets", "check-config", "healthcheck", "keys", "encryption-keys"]),
     ("Resources and messages", &["topics", "subscriptions", "snapshots", "schemas", "apply", "reset", "wait"]),
     ("Troubleshoot", &["diagnose", "peek", "tail", "redrive", "inspect"]),
     ("Review", &["audit", "access"]),
@@ -34,7 +34,7 @@ pub(super) fn grouped(root: Command) -> Command {
     commands.sort_by_key(|(position, _)| *position);
     for ((group, _), command) in commands {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        sections[group] += &format!("\n  {:<14} {about}", command.get_name());
+        sections[group] += &format!("\n  {:<15} {about}", command.get_name());
     }
     root.help_template(TEMPLATE).before_help(sections.join("\n\n")).after_help(EXAMPLES)
 }

@@ -17,6 +17,7 @@ mod convert;
 mod database;
 mod directory;
 mod edit;
+pub(super) mod encryption;
 mod error;
 mod gitignore;
 mod growth;
@@ -73,6 +74,11 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
 
     let directory = Directory::lock(&common.directory)?;
     let setup = Setup::read(&common.directory)?;
+    if given.site.encrypt && !setup.site.encrypt {
+        let adds_database = setup.site.postgres.is_empty() && !given.site.postgres.is_empty();
+        let has_other_task = adds_database || !accounts.is_empty() || common.expires_in.is_some() || common.convert;
+        return if has_other_task { Err(InitError::EncryptWithOtherChange) } else { encryption::add(&directory, setup, &given) };
+    }
     if growth::is_requested(&directory, &setup, &given, !accounts.is_empty()) {
         let has_other_task = !accounts.is_empty() || common.expires_in.is_some() || common.convert;
         return if has_other_task { Err(InitError::ConversionWithOtherTask) } else { growth::run(&directory, setup, &given) };
@@ -127,6 +133,7 @@ fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<St
     files.extend(accounts::files(setup, accounts, common.expires_in)?);
     files.push(NewFile::secret(PASSWORD, "the password of the console and the backups", random_password() + "\n"));
     files.extend(database::files(setup)?);
+    files.extend(setup.site.encrypt.then(encryption::file));
 
     let (platform_files, next) = match &setup.platform {
         Platform::Kubernetes(cluster) => (kubernetes::files(setup, cluster), kubernetes::commands(setup, cluster)),
@@ -145,6 +152,7 @@ fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<St
     report.push(format!("Made serviceAccount:{} an administrator of every project.", setup.admin_email()));
     report.extend(accounts.iter().map(Account::describe_grants).chain([String::new()]));
     report.extend(database::advice(setup).into_iter().flat_map(|advice| [advice.to_owned(), String::new()]));
+    report.extend(setup.site.encrypt.then(|| [encryption::ADVICE.to_owned(), String::new()]).into_iter().flatten());
 
     report.push("Next, for a new installation, run:".to_owned());
     report.extend(commands(&common.directory, database::command(setup).into_iter().chain(next).collect()));

@@ -47,6 +47,10 @@ impl EncryptionKey {
 }
 
 impl KeyVersion {
+    pub fn generate(number: u32) -> Self {
+        Self::new(number, rand::random())
+    }
+
     pub fn new(number: u32, secret: [u8; 32]) -> Self {
         Self { number, id: fingerprint("landline key id", &secret), secret: Some(secret) }
     }

@@ -4,6 +4,7 @@ mod apply;
 mod bench;
 mod browsers;
 pub mod emulator;
+mod encryption_keys;
 mod gcloud;
 mod init;
 mod inspect;

@@ -101,6 +101,8 @@ pub(crate) enum Secret {
     Tls,
     /// The database's URL and its password
     Database,
+    /// The keys that encrypt messages, which `landline encryption-keys` rotates
+    Encryption,
 }
 
 // The flags of both platforms that only the first run applies. A field has the name of its flag.
@@ -122,6 +124,11 @@ pub(crate) struct Site {
     /// CA certificates (PEM) of the PostgreSQL servers; by default the system's
     #[arg(long, value_name = "FILE", requires = "postgres")]
     pub postgres_ca_file: Option<PathBuf>,
+
+    /// Encrypt the data of all messages, also in an existing installation. If the key is lost, so are the messages
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub encrypt: bool,
 
     /// Use this certificate chain (PEM) instead of creating a CA
     #[arg(long, value_name = "FILE", requires_all = ["key_file", "ca_file"])]

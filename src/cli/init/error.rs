@@ -23,6 +23,10 @@ pub(crate) enum InitError {
     LifetimeWithoutKey,
     #[error("--postgres converts this directory, so nothing was changed; add keys or use --convert in a separate run")]
     ConversionWithOtherTask,
+    #[error("add --encrypt to an existing directory in a run of its own, without flags that make other changes")]
+    EncryptWithOtherChange,
+    #[error("to rotate an encryption key, run `landline encryption-keys rotate NAME`, which keeps its earlier versions")]
+    EncryptionRotation,
     #[error("--admin-url applies only to the database")]
     UnusedAdminUrl,
     #[error("this would print a secret on the terminal, so nothing was changed; add `| kubectl replace -f -`")]
@@ -75,6 +79,8 @@ pub(crate) enum InitError {
     OtherNamespace { edited: String, recorded: String },
     #[error("this installation has no database")]
     NoDatabase,
+    #[error("this installation does not encrypt messages; to begin, run `landline init` again with --encrypt")]
+    NoEncryption,
     #[error("{}: must begin with postgres://USER:PASSWORD@HOST/DATABASE, with only letters, digits, - and _ in the user", .0.display())]
     BrokerUrl(PathBuf),
     #[error("can't run {0}: {1}")]
@@ -106,6 +112,8 @@ impl InitError {
                 | Self::Setting
                 | Self::LifetimeWithoutKey
                 | Self::ConversionWithOtherTask
+                | Self::EncryptWithOtherChange
+                | Self::EncryptionRotation
                 | Self::UnusedAdminUrl
                 | Self::Terminal
                 | Self::MissingChart

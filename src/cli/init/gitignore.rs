@@ -28,13 +28,17 @@ const SECRETS: &str = "\
 /*[-._]secret
 ";
 
+/// Separate from [`SECRETS`], because a directory of release 0.9.0 is complete without it.
+const ENCRYPTION_KEYS: &str = "*encryption-keys*";
+
 /// What release 0.8.0 wrote in that place.
 const EXACT_SECRETS: &str = "*.key\n*.json\n!init.json\n!keys.json\npassword\nbroker-url\ndatabase.sql\n/id\n/secret\n";
 
 pub(super) fn file() -> NewFile {
     let content = format!(
         "# Secrets. Keep a copy of them in a safe place.
-{SECRETS}
+{SECRETS}{ENCRYPTION_KEYS}
+
 # Archives, and the data of a node or a restore that ran here. They contain messages and signing keys.
 *.backup*
 /data/
@@ -51,6 +55,18 @@ pub(super) fn completed(text: &str) -> String {
     let text = text.replace(EXACT_SECRETS, SECRETS);
     let is_complete = SECRETS.lines().all(|pattern| text.lines().any(|line| line == pattern));
     if is_complete { text } else { format!("{}\n\n# Secrets, and their renamed copies.\n{SECRETS}", text.trim_end()) }
+}
+
+pub(super) fn exclude_encryption_keys(directory: &Directory) -> Result<(), InitError> {
+    if !directory.has(NAME) {
+        return directory.write_new(&[file()]);
+    }
+
+    let text = directory.read(NAME)?;
+    if text.lines().any(|line| line == ENCRYPTION_KEYS) {
+        return Ok(());
+    }
+    directory.commit(NAME, directory.stage(NAME, &format!("{}\n{ENCRYPTION_KEYS}\n", text.trim_end()))?)
 }
 
 /// Widens the patterns of release 0.8.0, unless they were edited. Returns a line for the report if they were found.

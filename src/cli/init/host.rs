@@ -1,6 +1,6 @@
 //! The settings for deploy/systemd/landline.service, a backup timer, and the files for Prometheus.
 
-use super::{AUDIT_PROJECT, database, directory::NewFile, setup::Setup, yaml};
+use super::{AUDIT_PROJECT, database, directory::NewFile, encryption, setup::Setup, yaml};
 
 pub(super) const PORT: u16 = 8085;
 pub(super) const SETTINGS: &str = "landline.yaml";
@@ -52,7 +52,7 @@ pub(super) fn admin_address(setup: &Setup) -> String {
 
 pub(super) fn files(setup: &Setup) -> Vec<NewFile> {
     vec![
-        NewFile::public(SETTINGS, "the node's settings", settings(setup)),
+        NewFile::public(SETTINGS, "the node's settings", settings(setup) + &encryption::setting(setup)),
         NewFile::public("landline-backup.service", "takes a backup", BACKUP_SERVICE.replace("ADMIN", &admin_address(setup))),
         NewFile::public("landline-backup.timer", "starts it every night", BACKUP_TIMER.to_owned()),
         NewFile::public("prometheus.yaml", "a scrape configuration", scrape_configuration(setup)),
@@ -72,6 +72,9 @@ pub(super) fn commands(setup: &Setup) -> Vec<String> {
     }
     if setup.site.postgres_ca_file.is_some() {
         install += &format!(" {}", database::CA);
+    }
+    if setup.site.encrypt {
+        install += &format!(" {}", encryption::FILE);
     }
 
     vec![

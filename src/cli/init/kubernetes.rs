@@ -9,7 +9,7 @@ use super::{
     arguments::{Cluster, Secret},
     database,
     directory::NewFile,
-    kustomization,
+    encryption, kustomization,
     setup::Setup,
     yaml,
 };
@@ -61,8 +61,8 @@ pub(super) fn service_names(cluster: &Cluster) -> Vec<String> {
 }
 
 pub(super) fn files(setup: &Setup, cluster: &Cluster) -> Vec<NewFile> {
-    let mut files =
-        vec![NewFile::public(VALUES, "the chart's values", values(setup, cluster)), kustomization::file(setup, cluster)];
+    let values = values(setup, cluster) + &encryption::setting(setup);
+    let mut files = vec![NewFile::public(VALUES, "the chart's values", values), kustomization::file(setup, cluster)];
     if let Some((kind, name)) = setup.issuer() {
         files.push(NewFile::public("certificate.yaml", "the request to cert-manager", certificate(setup, cluster, kind, name)));
     }

@@ -13,11 +13,11 @@ use super::{
     accounts::{self, KEYS, POLICY},
     applied,
     arguments::Cluster,
-    host,
+    encryption, host,
     kubernetes::VALUES,
     kustomization,
     manifests::Manifests,
-    setup::{Platform, Setup},
+    setup::{Platform, RECORD, Setup},
 };
 use crate::{
     app::{self, check},
@@ -63,6 +63,12 @@ impl Review<'_> {
             (Platform::Host, None) => self.check_host()?,
             (Platform::Host, Some(_)) => return Err(InitError::OnlyKubernetes("--chart")),
         };
+
+        if setup.site.encrypt && config.encryption_keys_file.as_os_str().is_empty() {
+            let why = "has `encrypt`, but the settings give the nodes no encryption keys; add this line to them";
+            let line = encryption::setting(&setup);
+            return Err(InitError::Invalid(self.directory.join(RECORD), format!("{why}: {}", line.trim_end())));
+        }
 
         self.check_keys()?;
         self.checked.extend([POLICY, KEYS]);

@@ -15,7 +15,7 @@ use super::{
     certificate::{self, CA, CHAIN, KEY},
     convert, database,
     directory::Directory,
-    host, kubernetes,
+    encryption, host, kubernetes,
     kustomization::{self, Kustomization},
     random_password,
     setup::{Platform, Setup},
@@ -33,6 +33,7 @@ impl Secret {
             Self::Password => PASSWORD,
             Self::Tls => KEY,
             Self::Database => database::URL,
+            Self::Encryption => encryption::FILE,
         }
     }
 
@@ -42,6 +43,7 @@ impl Secret {
             Self::Password => "console",
             Self::Tls => "tls",
             Self::Database => "postgres",
+            Self::Encryption => "encryption",
         };
         format!("{}-{suffix}", kubernetes::full_name(cluster))
     }
@@ -52,6 +54,7 @@ impl Secret {
             Self::Password => &[(PASSWORD, PASSWORD)],
             Self::Tls => &[(CHAIN, CHAIN), (KEY, KEY), (CA, CA)],
             Self::Database => &[("uri", database::URL)],
+            Self::Encryption => &[(encryption::FILE, encryption::FILE)],
         }
     }
 
@@ -65,6 +68,7 @@ impl Secret {
         match self {
             Self::Tls if setup.issuer().is_some() => Err(InitError::RenewedByCertManager),
             Self::Database if setup.site.postgres.is_empty() => Err(InitError::NoDatabase),
+            Self::Encryption if !setup.site.encrypt => Err(InitError::NoEncryption),
             _ => Ok(()),
         }
     }
@@ -144,6 +148,7 @@ fn rotate(
             note("Replaced the password in the database and in its files. Store a copy of broker-url and database.sql safely.");
             Ok(database::URL)
         }
+        (Secret::Encryption, _) => Err(InitError::EncryptionRotation),
         _ => Err(InitError::UnusedAdminUrl),
     }
 }
@@ -152,6 +157,9 @@ fn manifest(directory: &Directory, cluster: &Cluster, secret: Secret) -> Result<
     directory.secret(secret.file())?;
     if secret == Secret::Tls {
         certificate::current(directory)?;
+    }
+    if secret == Secret::Encryption {
+        encryption::check(directory)?;
     }
 
     let mut text = format!(
