@@ -57,6 +57,9 @@ persistence:
   whenDeleted: Retain
   whenScaled: Retain
 
+# With mode redis or postgres: a Job moves the data from the embedded broker's volume, and the nodes wait for it.
+moveFromEmbedded: false
+
 # Landline's settings, without the prefix CONNECTORS_GCP_, as strings, numbers or booleans.
 # AUTH is required: enforce, or off to give full access to anyone who can reach the pods.
 settings: {}

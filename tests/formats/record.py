@@ -38,6 +38,7 @@ UNDO = ["embedded-undo", "redis-undo"]
 OTHERS = ["embedded-tenants", "embedded-restored", "embedded-moved", "embedded-expiring"]
 INIT = {
     "init-host": "host --name pubsub.shop.example",
+    "init-kubernetes-embedded": "kubernetes --namespace queues",
     "init-kubernetes": "kubernetes --namespace queues --image registry.example/landline --service-ip 10.96.0.11"
     " --postgres db1:5432,db2:5433",
 }

@@ -42,6 +42,27 @@ env:
   - {name: CONNECTORS_GCP_BIND, value: localhost}
 {{- end -}}
 
+{{- /* The variables with which a job opens the nodes' broker. */ -}}
+{{- define "landline.jobBrokerEnv" -}}
+{{- with include "landline.brokerEnv" . | trim }}
+{{ . }}
+{{- else }}
+- {name: CONNECTORS_GCP_BROKER_URL, value: {{ ternary "embedded:/data" .Values.redis.url (eq .Values.mode "embedded") | quote }}}
+{{- end }}
+{{- with .Values.settings.DURABILITY }}
+- {name: CONNECTORS_GCP_DURABILITY, value: {{ quote . }}}
+{{- end }}
+{{- with (.Values.secretSettings).DURABILITY }}
+- {name: CONNECTORS_GCP_DURABILITY, valueFrom: {secretKeyRef: {{ toJson . }}}}
+{{- end }}
+{{- /* Other settings may be valid only together with those in the nodes' ConfigMap. */}}
+{{- range .Values.extraEnv }}
+{{- if or (not (hasPrefix "CONNECTORS_GCP_" .name)) (regexMatch "_(BROKER_URL|DURABILITY)" .name) }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
 {{- /* The host name at which the backup job reaches the admin port. */ -}}
 {{- define "landline.adminHost" -}}
 {{ include "landline.fullname" . }}-pods.{{ .Release.Namespace }}.svc

@@ -56,6 +56,10 @@ spec:
         {{- with include "landline.brokerEnv" . | trim }}
         {{- . | nindent 8 }}
         {{- end }}
+        {{- if include "landline.moving" . }}
+        - name: CONNECTORS_GCP_MOVE_FROM
+          value: /data
+        {{- end }}
         {{- if and .Values.otlp.endpoint .Values.otlp.headersSecret.name }}
         - name: CONNECTORS_GCP_OTLP_HEADERS
           valueFrom:

@@ -31,8 +31,11 @@
   {{- if ne $mode "embedded" -}}
     {{- if and $spec.volumeClaimTemplates (eq (dig "persistentVolumeClaimRetentionPolicy" "whenDeleted" "" $spec) "Delete") -}}
       {{- fail (printf "changing mode to %s would delete the volume claim %s with all its messages. Upgrade with persistence.whenDeleted=Retain first." $mode $claim) -}}
-    {{- end }}
+    {{- else if not (include "landline.moving" .) }}
 mode changes from embedded to {{ $mode }}. Existing topics, subscriptions and messages remain in the volume claim {{ $claim }} and are no longer served. {{ $remedy }}
+    {{- else if ne $claim (include "landline.claim" .) -}}
+      {{- fail (printf "moveFromEmbedded: the release uses the volume claim %s. Keep persistence.existingClaim as it is during the move." $claim) -}}
+    {{- end -}}
   {{- else if and $spec (eq (empty $spec.volumeClaimTemplates) (empty .Values.persistence.existingClaim)) -}}
     {{- fail (printf "persistence.existingClaim cannot be added to or removed from a StatefulSet. Run %s first.%s" (include "landline.orphanCommand" .) (ternary " Then delete its pod." "" (empty $spec.volumeClaimTemplates))) -}}
   {{- else if ne $claim (include "landline.claim" .) }}
@@ -170,6 +173,7 @@ Prometheus cannot verify the admin port. Set ca and serverName in metrics.servic
 {{- define "landline.warnings" -}}
 {{- include "landline.modeWarnings" . -}}
 {{- if .Release.IsUpgrade }}{{ include "landline.storageWarnings" . }}{{ end -}}
+{{- include "landline.checkMove" . -}}
 {{- include "landline.restoreWarnings" . -}}
 {{- include "landline.rollbackWarnings" . -}}
 {{- include "landline.connectionWarnings" . -}}

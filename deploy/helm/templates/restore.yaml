@@ -45,23 +45,7 @@ spec:
       containers:
         - name: restore
           {{- include "landline.jobContainer" . | nindent 10 }}
-            {{- with include "landline.brokerEnv" . | trim }}
-            {{- . | nindent 12 }}
-            {{- else }}
-            - {name: CONNECTORS_GCP_BROKER_URL, value: {{ ternary "embedded:/data" .Values.redis.url $embedded | quote }}}
-            {{- end }}
-            {{- with .Values.settings.DURABILITY }}
-            - {name: CONNECTORS_GCP_DURABILITY, value: {{ quote . }}}
-            {{- end }}
-            {{- with (.Values.secretSettings).DURABILITY }}
-            - {name: CONNECTORS_GCP_DURABILITY, valueFrom: {secretKeyRef: {{ toJson . }}}}
-            {{- end }}
-            {{- /* Other settings may be valid only together with those in the nodes' ConfigMap. */}}
-            {{- range .Values.extraEnv }}
-            {{- if or (not (hasPrefix "CONNECTORS_GCP_" .name)) (regexMatch "_(BROKER_URL|DURABILITY)" .name) }}
-            - {{ toJson . }}
-            {{- end }}
-            {{- end }}
+            {{- include "landline.jobBrokerEnv" . | trim | nindent 12 }}
           args:
             - restore
             {{- if $s3 }}

@@ -50,7 +50,9 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ include "landline.fullname" . }}
-  {{- include "landline.metadata" (dict "root" . "annotations" (and $kept (dict "landline/keeps-replicas" "true"))) | nindent 2 }}
+  {{- $annotations := ternary (dict "landline/keeps-replicas" "true") dict (not (empty $kept)) }}
+  {{- if include "landline.moving" . }}{{ $_ := set $annotations "landline/moving" "true" }}{{ end }}
+  {{- include "landline.metadata" (dict "root" . "annotations" $annotations) | nindent 2 }}
 spec:
   {{- if not .Values.autoscaling.enabled }}
   replicas: {{ .Values.replicas }}

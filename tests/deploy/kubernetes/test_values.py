@@ -72,12 +72,13 @@ class Values(Release):
         self.assertIn("WARNING: mode changes from redis to postgres", self.submit(POSTGRES, "--reset-then-reuse-values"))
         self.assertNotIn("WARNING", self.submit(POSTGRES))
         self.assertIn("WARNING: mode changes from postgres to embedded", self.submit({"mode": "embedded"}))
-        self.assertIn("remain in the volume claim data-landline-0", self.submit(REDIS, "--dry-run=server"))
+        self.assertIn("claim data-landline-0 behind", self.submit(REDIS, "--dry-run=server", succeeds=False))
 
     def test_a_change_of_mode_never_deletes_the_volume(self) -> None:
         self.submit({"persistence": {"whenDeleted": "Delete"}}, chart=self.released_chart("0.1.0"))
         self.assertIn("would delete the volume claim data-landline-0", self.submit(REDIS, succeeds=False))
         self.submit({"persistence": {"whenDeleted": "Retain"}})
+        self.kubectl("delete", "statefulset/landline")
         self.assertIn("WARNING: mode changes from embedded to redis", self.submit(REDIS))
 
     def test_a_change_of_claim_is_explained(self) -> None:
