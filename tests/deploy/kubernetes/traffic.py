@@ -158,3 +158,25 @@ class Traffic:
     def check_order(self, received: list[bytes]) -> None:
         """Only the first copy of a message counts, because a retried publish can add another."""
         assert not self.ordered or list(dict.fromkeys(received)) == self.confirmed, "messages arrived out of order"
+
+
+class TrafficWithBacklog(Traffic):
+    """Adds a subscription without a subscriber. At the end, its backlog must have every confirmed message, with its ID."""
+
+    def create_resources(self) -> None:
+        super().create_resources()
+        self.backlog = f"{self.subscription}-backlog"
+        self.subscriber.create_subscription({"name": self.backlog, "topic": self.topic, "ack_deadline_seconds": 600})
+
+    def check_deliveries(self) -> None:
+        super().check_deliveries()
+        kept: dict[str, bytes] = {}
+
+        def has_all() -> bool:
+            response = self.subscriber.pull({"subscription": self.backlog, "max_messages": 1000, "return_immediately": True})
+            kept.update((item.message.message_id, item.message.data) for item in response.received_messages)
+            return self.published.items() <= kept.items()
+
+        self.wait_for("the whole backlog", has_all)
+        repeated = len(self.received) - len(set(self.received))
+        print(f"[{len(self.received)} deliveries, {repeated} repeated, {len(kept)} in the backlog]", end=" ", flush=True)

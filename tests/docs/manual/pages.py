@@ -2,10 +2,12 @@
 
 import pathlib
 import re
+import textwrap
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "tests/README.md", ROOT / "tests/bench/README.md"])
 CODE_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+STEP_BLOCK = re.compile(r"^ +```sh\n(.*?)^ +```$", re.MULTILINE | re.DOTALL)
 
 
 def prose(page: pathlib.Path) -> str:
@@ -28,3 +30,9 @@ def code_blocks(page: str, language: str, heading: str = "") -> list[str]:
     if heading:
         text = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return [code for found, code in CODE_BLOCK.findall(text) if found == language]
+
+
+def step_blocks(page: str, heading: str) -> list[str]:
+    """The commands in the numbered steps of a second-level section."""
+    section = (ROOT / page).read_text(encoding="utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return [textwrap.dedent(code) for code in STEP_BLOCK.findall(section)]
