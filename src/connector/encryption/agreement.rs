@@ -291,3 +291,31 @@ async fn next_change(events: &mut Receiver<Event>) -> bool {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::connector::encryption::KeyHistory;
+
+    fn assert_round_trip<T: Serialize + DeserializeOwned>(stored: &Record) {
+        assert_eq!(record::encode(&record::decode::<T>(stored).unwrap()).unwrap(), stored.body);
+    }
+
+    #[test]
+    fn the_stored_records_can_be_read() {
+        let text = std::fs::read_to_string("tests/formats/encryption-records.jsonl").unwrap();
+        let stored = |line: usize, name: &str| Record {
+            name: name.to_owned(),
+            version: 1,
+            body: text.lines().nth(line).unwrap().to_owned().into(),
+        };
+        assert_round_trip::<Announcement>(&stored(0, ENCRYPTION_NODES));
+        assert_round_trip::<Ledger>(&stored(1, ENCRYPTION_VERSIONS));
+        assert_round_trip::<KeyHistory>(&stored(2, "history"));
+
+        assert!(secret::excludes_older_releases(&stored(3, SECRET)));
+        assert_eq!([SECRET, "other"].map(|name| record::decode::<String>(&stored(3, name)).is_ok()), [true, false]);
+    }
+}
