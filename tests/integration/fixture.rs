@@ -5,6 +5,7 @@ pub mod call;
 pub mod certificates;
 pub mod codec;
 pub mod collector;
+pub mod encryption;
 pub mod failure;
 pub mod keys;
 pub mod message;

@@ -2,6 +2,7 @@
 
 mod audit;
 mod contents;
+mod encryption;
 mod hostile_clients;
 mod identity;
 mod leftovers;

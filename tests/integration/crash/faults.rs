@@ -63,6 +63,8 @@ pub enum Part {
     OtherEndpoints,
     Bucket,
     Warehouse,
+    /// The nodes' files of encryption keys.
+    Keys,
     /// A subscriber that uses Google's library for this language.
     Client(&'static str),
     /// A stream on the bystander's connection.
@@ -97,8 +99,10 @@ pub enum Failure {
     Restored,
     /// A primary stays up and read-only after a switchover.
     Demoted,
-    /// A standby is down while an archiver reads the WAL.
+    /// A standby is down while an archiver reads the WAL, or a file is deleted.
     Missing,
+    /// The first node gets a new version, and the others only at the repair.
+    Rotated,
     /// Two nodes run it at once.
     Repeated,
 }
@@ -185,6 +189,9 @@ impl Fault {
         for language in languages {
             add(Part::Client(language), &[Killed, Frozen, Slow, Dropped]);
         }
+        if layout.encrypted {
+            add(Part::Keys, &[Failure::Rotated, Failure::Missing]);
+        }
         add(Part::Stream, &[Frozen]);
         add(Part::Publishers, &[Frozen, Impatient, Overloaded]);
         all
@@ -219,7 +226,7 @@ impl Fault {
             (Part::Bucket, _) => Reach::Topic("files".into()),
             (Part::Warehouse, _) => Reach::Topic("rows".into()),
             (Part::Client(language), _) => Reach::Topic(format!("client-{language}")),
-            (Part::Table | Part::Row | Part::OtherEndpoints | Part::Stream | Part::Publishers, _) => Reach::Nothing,
+            (Part::Table | Part::Row | Part::OtherEndpoints | Part::Keys | Part::Stream | Part::Publishers, _) => Reach::Nothing,
         }
     }
 
@@ -276,6 +283,8 @@ impl Fault {
             Part::Reader => vec![Part::AllNodes, Part::Reader],
             Part::Replica if self.failure == Failure::Missing => vec![Part::Broker, Part::Reader],
             Part::Node(_) => vec![Part::AllNodes],
+            // A node does not start without its file.
+            Part::Keys if self.failure == Failure::Missing => vec![Part::AllNodes, Part::Keys],
             Part::Primary | Part::Replica | Part::Replication | Part::Slots | Part::Shard | Part::Table | Part::Row => {
                 vec![Part::Broker]
             }

@@ -13,7 +13,7 @@ use std::{
     fs,
     io::{self, Read, Write},
     net::{Ipv4Addr, SocketAddr, TcpStream},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -31,7 +31,9 @@ use self::{
 };
 use super::rule::{Breach, Rule};
 use crate::fixture::{
-    Api, Transport, eventually,
+    Api, Transport,
+    encryption::{KEY, Keys},
+    eventually,
     node::{Node, NodeSpec},
     ports::{self, Host},
     postgres::Postgres,
@@ -62,6 +64,8 @@ pub struct Layout {
     pub node_scope: bool,
     /// TLS and `AUTH=enforce`. Only HAProxy's shipped file passes TLS.
     pub secured: bool,
+    /// A default key encrypts every topic.
+    pub encrypted: bool,
 }
 
 impl Layout {
@@ -179,6 +183,10 @@ impl Installation {
                 ("ADMIN_PASSWORD_FILE", password.display().to_string()),
                 ("EXPORTS_FILE", exports.display().to_string()),
             ]);
+            if layout.encrypted {
+                write_keys(directory.path(), number, 1);
+                settings.push(("ENCRYPTION_KEYS_FILE", key_file(directory.path(), number).display().to_string()));
+            }
             let env = settings.into_iter().map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)).collect();
             let log = directory.path().join(format!("node-{number}.log"));
             let node = Node::start(NodeSpec { wrapper: host.wrapper(), env, log }).unwrap();
@@ -234,6 +242,15 @@ impl Installation {
     pub fn take_peak_memory(&self) -> u64 {
         self.nodes.iter().filter_map(|node| take_peak_memory(node.id())).max().unwrap_or(0)
     }
+}
+
+/// Each node has its own, as the volume of a Secret is updated for each pod in its own time.
+pub fn key_file(directory: &Path, node: usize) -> PathBuf {
+    directory.join(format!("encryption-keys-{node}.json"))
+}
+
+pub fn write_keys(directory: &Path, node: usize, versions: u32) {
+    Keys::default().with(KEY, versions, &[]).by_default(KEY).write(&key_file(directory, node));
 }
 
 pub fn check_memory(peak_mib: u64) -> Option<Breach> {

@@ -68,7 +68,13 @@ async fn behind_each_balancer(store: StoreKind) {
         // Each installation has a generator of its own, so that its rounds do not depend on how far the previous one got.
         let mut random = StdRng::from_rng(&mut random);
         let node_scope = setting("NODE_SCOPE").unwrap_or(random.random_ratio(1, 3));
-        let layout = Layout { store, balancer, node_scope, secured: balancer == BalancerKind::Haproxy };
+        let layout = Layout {
+            store,
+            balancer,
+            node_scope,
+            secured: balancer == BalancerKind::Haproxy,
+            encrypted: balancer != BalancerKind::Nginx,
+        };
         let mut known = Fault::all(layout, &size.languages);
         known.retain(|fault| !skipped.iter().any(|word| fault.to_string().contains(word)));
         assert!(!known.is_empty(), "LANDLINE_CRASH_SKIP leaves no fault");

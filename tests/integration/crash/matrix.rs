@@ -27,23 +27,36 @@ async fn survives(layout: Layout, languages: &[&'static str], rounds: &[&str]) {
     run.finish().await;
 }
 
-/// A replicated broker, TLS and `AUTH=enforce`, as in docs/operating/production.md.
+/// A replicated broker, encryption, TLS and `AUTH=enforce`, as in docs/operating/production.md.
 fn production(store: StoreKind) -> Layout {
-    Layout { store, balancer: BalancerKind::Haproxy, node_scope: false, secured: true }
+    Layout { store, balancer: BalancerKind::Haproxy, node_scope: false, secured: true, encrypted: true }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Traefik, PostgreSQL and Google's clients; run tests/support/steps/crash short"]
 async fn embedded_behind_traefik() {
-    let layout = Layout { store: StoreKind::Embedded, balancer: BalancerKind::Traefik, node_scope: false, secured: false };
-    let rounds = ["endpoint:full+node-0:killed", "stream:frozen", "node-0:restarted", "undo:killed", "other-endpoints:frozen"];
+    let layout = Layout {
+        store: StoreKind::Embedded,
+        balancer: BalancerKind::Traefik,
+        node_scope: false,
+        secured: false,
+        encrypted: true,
+    };
+    let rounds = [
+        "endpoint:full+node-0:killed",
+        "stream:frozen+keys:missing",
+        "node-0:restarted",
+        "undo:killed",
+        "other-endpoints:frozen",
+    ];
     survives(layout, &["python"], &rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs nginx, Redis, PostgreSQL and Google's clients; run tests/support/steps/crash short"]
 async fn redis_behind_nginx() {
-    let layout = Layout { store: StoreKind::Redis, balancer: BalancerKind::Nginx, node_scope: false, secured: false };
+    let layout =
+        Layout { store: StoreKind::Redis, balancer: BalancerKind::Nginx, node_scope: false, secured: false, encrypted: false };
     let rounds = [
         "all-nodes:killed@3",
         "endpoint:full+primary:killed",
@@ -59,15 +72,21 @@ async fn redis_behind_nginx() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs HAProxy and PostgreSQL; run tests/support/steps/crash short"]
 async fn postgres_with_an_outage_longer_than_a_lease() {
-    let layout = Layout { store: StoreKind::Postgres, balancer: BalancerKind::Haproxy, node_scope: false, secured: false };
-    survives(layout, &[], &["endpoint:slow+primary:killed@17", "undo:killed"]).await;
+    let layout = Layout {
+        store: StoreKind::Postgres,
+        balancer: BalancerKind::Haproxy,
+        node_scope: false,
+        secured: false,
+        encrypted: true,
+    };
+    survives(layout, &[], &["endpoint:slow+primary:killed@17", "undo:killed", "keys:rotated+node-1:killed@3"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs HAProxy, Redis and PostgreSQL; run tests/support/steps/crash short"]
 async fn sentinel_in_production() {
     let round = if has_namespaces() { "zone:cut@10" } else { "primary:lagging" };
-    survives(production(StoreKind::Sentinel), &[], &[round]).await;
+    survives(production(StoreKind::Sentinel), &[], &[round, "keys:rotated@3"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,8 @@
 //! A rolling upgrade from a released binary and a rollback to it, under the auditor. `tests/support/steps/upgrade` runs these
 //! tests.
 
+mod encryption;
+
 use std::{path::Path, sync::Arc, time::Duration};
 
 use landline::api::proto::pubsub::ListTopicsRequest;

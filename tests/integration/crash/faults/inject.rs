@@ -9,7 +9,11 @@ use super::{
     Failure, Fault, Part, clients, overload, partitions, resharding, rollback, servers, snapshot, standby, undo, vanishing,
 };
 use crate::crash::{
-    installation::process::{Frozen, Slowed},
+    installation::{
+        key_file,
+        process::{Frozen, Slowed},
+        write_keys,
+    },
     run::Run,
     workload::{catalog::until_done, endpoint::Behavior},
 };
@@ -69,6 +73,7 @@ pub async fn inject(fault: Fault, run: &mut Run) -> Repair {
             fs::rename(&run.site.bucket, &unmounted).unwrap();
             Box::new(|run| fs::rename(unmounted, &run.site.bucket).unwrap())
         }
+        Part::Keys => keys(failure, run),
         Part::Client(language) => library(language, failure, run),
         Part::Stream => clients::pause_stream(run).await,
         Part::Publishers if failure == Failure::Frozen => clients::stall_uploads(run).await,
@@ -93,6 +98,18 @@ fn node(number: usize, failure: Failure, run: &mut Run) -> Repair {
         node.spec.env.push(("CONNECTORS_GCP_WORKERS".into(), (1 + run.rounds % 4).to_string()));
     }
     Box::new(move |run| run.site.nodes[number].restart())
+}
+
+/// Every round brings a new version, so the files only ever gain some.
+fn keys(failure: Failure, run: &Run) -> Repair {
+    let (directory, nodes) = (run.site.directory.path().to_owned(), run.site.nodes.len());
+    let versions = run.rounds as u32 + 1;
+    if failure == Failure::Rotated {
+        write_keys(&directory, 0, versions);
+    } else {
+        (0..nodes).for_each(|node| fs::remove_file(key_file(&directory, node)).unwrap());
+    }
+    Box::new(move |_| (0..nodes).for_each(|node| write_keys(&directory, node, versions)))
 }
 
 fn balancer(failure: Failure, run: &mut Run) -> Repair {

@@ -23,7 +23,8 @@ use crate::{
     fixture::{eventually, mask, timestamp},
 };
 
-const LAYOUT: Layout = Layout { store: StoreKind::Embedded, balancer: BalancerKind::Haproxy, node_scope: false, secured: false };
+const LAYOUT: Layout =
+    Layout { store: StoreKind::Embedded, balancer: BalancerKind::Haproxy, node_scope: false, secured: false, encrypted: false };
 /// Short, because the tests wait for them to be exceeded. The controls extend them as far as the machine needs.
 const BOUNDS: Bounds = Bounds { recovery: Duration::from_secs(4), stall: Duration::from_secs(2), ..Bounds::STRICT };
 const DEADLINE: Duration = Bounds::GENEROUS.recovery;
