@@ -31,9 +31,9 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 
 use super::{
-    Append, Appended, Backoff, Change, ClientTag, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError, Expect, Kind,
-    LeaseMode, LeaseToken, Leased, Outcome, Peek, PeekRequest, Placement, QueueConfig, QueueRef, Session, Target, TopicConfig,
-    TopicRef,
+    AckOrder, Append, Appended, Backoff, Change, ClientTag, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError,
+    Expect, Kind, LeaseMode, LeaseToken, Leased, Outcome, Peek, PeekRequest, Placement, QueueConfig, QueueRef, Session, Target,
+    TopicConfig, TopicRef,
     common::matches::{FilteredQueues, Matches, complement},
     engine::{deduplication::Keys, room::Room},
     next_session_id,
@@ -308,7 +308,7 @@ impl<B: Engine + ?Sized> Rig<B> {
     }
 
     pub async fn ack(&self, queue: &QueueRef, leased: &[Leased]) -> Vec<Outcome> {
-        self.broker.acknowledge(queue, &tokens(leased), Urgency::Now).await.unwrap()
+        self.broker.acknowledge(queue, &tokens(leased), AckOrder::Any, Urgency::Now).await.unwrap()
     }
 
     pub async fn modify(&self, queue: &QueueRef, leased: &[Leased], deadline_ms: u64) -> Vec<Outcome> {

@@ -353,17 +353,14 @@ impl Engine for Embedded {
         Ok(room.finish(leased))
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
-        self.acknowledge_with(queue, tokens, AckOrder::Any, urgency).await
-    }
-
-    async fn acknowledge_in_order(
+    async fn acknowledge(
         &self,
         queue: &QueueRef,
         tokens: &[LeaseToken],
+        order: AckOrder,
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError> {
-        self.acknowledge_with(queue, tokens, AckOrder::ByKey, urgency).await
+        self.remove_acknowledged(queue, tokens, order, urgency).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {

@@ -34,7 +34,7 @@ use self::{
     error::EngineError,
     holders::Holders,
     inspection::{Listing, Metric, Peek, PeekRequest, QueueStats, ScheduleStats},
-    leasing::{DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
+    leasing::{AckOrder, DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
     publishing::{Append, Appended, Route},
     records::{Change, Event, Kind, QueueRef, Record, TopicRef},
     redis_extras::RedisExtras,
@@ -164,15 +164,15 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Removes messages. Returns one outcome per token, in order. On a queue that is not exactly-once a late token still removes its
     /// message, unless a seek came between. If that message has an ordering key and is outstanding again, it is removed only when
     /// the later lease ends.
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError>;
-
-    /// Like [`acknowledge`](Self::acknowledge), but removes no message before the earlier ones of its ordering key, unless the
-    /// queue is exactly-once. The outcome is [`Outcome::Retry`] for a valid lease that must wait for such a message. A late token
-    /// is ignored if its message must still follow one, unless that could make its message a dead letter.
-    async fn acknowledge_in_order(
+    ///
+    /// With [`AckOrder::ByKey`], it removes no message before the earlier ones of its ordering key, unless the queue is exactly-once.
+    /// The outcome is [`Outcome::Retry`] for a valid lease that must wait for such a message. A late token is ignored if its message
+    /// must still follow one, unless that could make its message a dead letter.
+    async fn acknowledge(
         &self,
         queue: &QueueRef,
         tokens: &[LeaseToken],
+        order: AckOrder,
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError>;
 

@@ -308,17 +308,14 @@ impl Engine for Postgres {
         Ok(room.finish(messages.into_iter().map(leased).collect()))
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
-        self.settle(queue, Settlement::Acknowledge(tokens.to_vec(), AckOrder::Any), urgency).await
-    }
-
-    async fn acknowledge_in_order(
+    async fn acknowledge(
         &self,
         queue: &QueueRef,
         tokens: &[LeaseToken],
+        order: AckOrder,
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError> {
-        self.settle(queue, Settlement::Acknowledge(tokens.to_vec(), AckOrder::ByKey), urgency).await
+        self.settle(queue, Settlement::Acknowledge(tokens.to_vec(), order), urgency).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {

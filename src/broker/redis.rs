@@ -250,17 +250,14 @@ impl Engine for Redis {
         self.node.leasing.lease(demand, room).await
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
-        self.node.leasing.acknowledge(queue, tokens, AckOrder::Any, urgency).await
-    }
-
-    async fn acknowledge_in_order(
+    async fn acknowledge(
         &self,
         queue: &QueueRef,
         tokens: &[LeaseToken],
+        order: AckOrder,
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError> {
-        self.node.leasing.acknowledge(queue, tokens, AckOrder::ByKey, urgency).await
+        self.node.leasing.acknowledge(queue, tokens, order, urgency).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {

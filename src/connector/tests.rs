@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{Connector, Error, Options, PageRequest, SubscriptionView, draft::*};
 use crate::{
     broker::{
-        Demand, Engine, Leased, QueueRef, Session, Urgency,
+        AckOrder, Demand, Engine, Leased, QueueRef, Session, Urgency,
         conformance::{Shorthand, lease_request},
         embedded::{Clock, Embedded},
         next_session_id, postgres,
@@ -89,7 +89,7 @@ impl Rig {
 
     async fn acknowledge_all(&self, subscription: &Subscription) {
         let tokens: Vec<_> = self.lease(subscription).await.iter().map(|leased| leased.token).collect();
-        self.broker.acknowledge(&super::catalog::queue_ref(subscription), &tokens, Urgency::Now).await.unwrap();
+        self.broker.acknowledge(&super::catalog::queue_ref(subscription), &tokens, AckOrder::Any, Urgency::Now).await.unwrap();
     }
 }
 

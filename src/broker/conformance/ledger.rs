@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{account::MAX_ATTEMPTS, *};
-use crate::broker::{Urgency, conformance::Shorthand};
+use crate::broker::{AckOrder, Urgency, conformance::Shorthand};
 
 /// How long a dead letter stays with the caller that took it.
 const HOLD_MS: u64 = 15_000;
@@ -311,7 +311,7 @@ impl<B: Engine> Ledger<B> {
             }
             book.now()
         };
-        let outcomes = match broker.acknowledge(&self.queue, &tokens, Urgency::Now).await {
+        let outcomes = match broker.acknowledge(&self.queue, &tokens, AckOrder::Any, Urgency::Now).await {
             Ok(outcomes) => outcomes,
             Err(EngineError::Unavailable(_)) => return,
             Err(e) => panic!("{e}"),

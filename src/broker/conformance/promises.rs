@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::broker::{Deferral, Event, Holders, LeaseState, Placement, QueueHolder, Renewal, SeekTarget, UnreadAction, Urgency};
+use crate::broker::{
+    AckOrder, Deferral, Event, Holders, LeaseState, Placement, QueueHolder, Renewal, SeekTarget, UnreadAction, Urgency,
+};
 
 macro_rules! tests {
     ($suite:ident, $attribute:meta) => {
@@ -1278,7 +1280,7 @@ pub async fn ack_order_tells_which_acks_would_overtake_their_key(rigs: Rigs) {
 
 async fn ack_in_order(rig: &Rig, queue: &QueueRef, leased: &[Leased], indexes: &[usize]) -> Vec<Outcome> {
     let tokens: Vec<_> = indexes.iter().map(|&at| leased[at].token).collect();
-    rig.broker.acknowledge_in_order(queue, &tokens, Urgency::Now).await.unwrap()
+    rig.broker.acknowledge(queue, &tokens, AckOrder::ByKey, Urgency::Now).await.unwrap()
 }
 
 /// Ends the leases at one moment, so that each fails by itself.

@@ -12,7 +12,7 @@ use crate::broker::{
 };
 
 impl Embedded {
-    pub(super) async fn acknowledge_with(
+    pub(super) async fn remove_acknowledged(
         &self,
         queue: &QueueRef,
         given: &[LeaseToken],

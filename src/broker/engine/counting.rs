@@ -88,17 +88,14 @@ impl Engine for Counting {
         self.inner.lease(demand, room).await
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
-        self.inner.acknowledge(queue, tokens, urgency).await
-    }
-
-    async fn acknowledge_in_order(
+    async fn acknowledge(
         &self,
         queue: &QueueRef,
         tokens: &[LeaseToken],
+        order: AckOrder,
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError> {
-        self.inner.acknowledge_in_order(queue, tokens, urgency).await
+        self.inner.acknowledge(queue, tokens, order, urgency).await
     }
 
     async fn modify_deadlines(

@@ -25,7 +25,7 @@ use super::{
     stream::{Returns, Vacancies},
 };
 use crate::{
-    broker::{Engine, EngineError, Outcome, QueueRef},
+    broker::{AckOrder, Engine, EngineError, Outcome, QueueRef},
     budget::Account,
     connector::{
         encryption::WITHHELD,
@@ -120,9 +120,9 @@ impl Delivery {
             meter: self.observer.meters.subscriptions.get(&queue.channel),
             activity: self.observer.activity(queue),
             usage: self.observer.uses.of(queue.incarnation, self.broker.now_ms()),
-            acks: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
+            acks: Lane::new(Acks(AckOrder::Any), self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
             in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone(), idle.clone()),
-            changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
+            changes: Lane::new(Changes, self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
             idle,
         });
         states.known.insert(queue.incarnation, state.clone());

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Operations, peek::MAX_FOUND};
 use crate::{
-    broker::{DeliveryState, LeaseToken, Leased, Urgency, engine::room::Cost},
+    broker::{AckOrder, DeliveryState, LeaseToken, Leased, Urgency, engine::room::Cost},
     connector::{
         ConnectorError, SubscriptionEntry,
         delivery::{
@@ -523,7 +523,7 @@ impl Redrive {
             });
         }
 
-        operations.broker.acknowledge(&self.entry.queue, tokens, Urgency::Now).await?;
+        operations.broker.acknowledge(&self.entry.queue, tokens, AckOrder::Any, Urgency::Now).await?;
         operations.observer.traffic.add(self.entry.queue.incarnation, Flow::Acknowledged, tokens.len());
         Ok(())
     }

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use super::*;
-use crate::broker::{Renewal, UnreadAction, Urgency, conformance::Shorthand};
+use crate::broker::{AckOrder, Renewal, UnreadAction, Urgency, conformance::Shorthand};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-1.sql");
 const FIXTURE_2: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-2.sql");
@@ -126,7 +126,7 @@ async fn format_1_opens_whole_from_its_entries_and_from_its_checkpoint() {
         rig.pass(30_000);
         assert_eq!(rig.consume(&queue).await, ["delayed"]);
         assert_eq!(rig.broker.dead_letters(&queue, 5, HOLD).await.unwrap()[0].attempts, 3);
-        assert_eq!(rig.broker.acknowledge(&queue, &[OPEN_LEASE], Urgency::Now).await.unwrap(), [Outcome::Done]);
+        assert_eq!(rig.broker.acknowledge(&queue, &[OPEN_LEASE], AckOrder::Any, Urgency::Now).await.unwrap(), [Outcome::Done]);
         assert_eq!(rig.consume(&queue).await, ["behind its key"]);
         let all = ["acked", "dead", "delayed", "leased", "behind its key", "not loaded"];
         for (target, expected) in [(SeekTarget::Snapshot(9), &all[1..]), (SeekTarget::Time(0), &all[..])] {

@@ -130,17 +130,14 @@ impl Engine for Pair {
         self.of(&demand.session).lease(demand, room).await
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
-        self.synced(queue, self.next().acknowledge(queue, tokens, urgency).await).await
-    }
-
-    async fn acknowledge_in_order(
+    async fn acknowledge(
         &self,
         queue: &QueueRef,
         tokens: &[LeaseToken],
+        order: AckOrder,
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError> {
-        self.synced(queue, self.next().acknowledge_in_order(queue, tokens, urgency).await).await
+        self.synced(queue, self.next().acknowledge(queue, tokens, order, urgency).await).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::broker::{
-    TopicConfig, Urgency,
+    AckOrder, TopicConfig, Urgency,
     conformance::{Shorthand, history, tokens},
     engine::outbox::Topics,
 };
@@ -92,7 +92,7 @@ async fn a_cancelled_commit_is_not_confirmed_and_neither_is_its_retry() {
         let append = rig.routed(vec![EncodedMessage::encode(b"once", [], "")], Vec::new()).await.unwrap();
         let keys = Keys { hashes: vec![Some(1)], window_ms: 600_000, limit: 10 };
         cluster.assert_unconfirmed(rig.broker.append_once(append, keys)).await;
-        cluster.assert_unconfirmed(rig.broker.acknowledge(&queue, &tokens, Urgency::Now)).await;
+        cluster.assert_unconfirmed(rig.broker.acknowledge(&queue, &tokens, AckOrder::Any, Urgency::Now)).await;
         cluster.assert_unconfirmed(rig.change(change(Kind::Schema, "s", Expect::Absent, true, Effect::None))).await;
         cluster.assert_unconfirmed(rig.broker.list_confirmed(Kind::Schema, "", "", 1)).await;
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{server::Server, *};
 use crate::broker::{
-    Urgency,
+    AckOrder, Urgency,
     conformance::Shorthand,
     redis::{keys::queue_key, slots::slot_of},
 };
@@ -230,7 +230,7 @@ impl Confirmed {
         for leased in leased {
             let name = text(leased);
             assert!(!self.acked.contains(&name), "{name} came after its confirmed acknowledgement");
-            match rig.broker.acknowledge(queue, &[leased.token], Urgency::Now).await {
+            match rig.broker.acknowledge(queue, &[leased.token], AckOrder::Any, Urgency::Now).await {
                 Ok(outcomes) if outcomes == [Outcome::Done] => {
                     self.acked.insert(name);
                 }

@@ -9,7 +9,7 @@ use super::{
     *,
 };
 use crate::broker::{
-    LeaseMode, Urgency,
+    AckOrder, LeaseMode, Urgency,
     conformance::{Shorthand, stream_demand},
 };
 
@@ -140,7 +140,7 @@ async fn acks_of_idle_streams_share_a_round_trip_and_fail_separately() {
     let _: String = server.command(0, &["SET", "gcp.sub.{p/s7}:7:ch", "foreign"]);
     let before = round_trips(&rig);
     let calls_before = function_calls(&server);
-    let acks = held.iter().map(|(queue, tokens)| rig.broker.acknowledge(queue, tokens, Urgency::CanWait));
+    let acks = held.iter().map(|(queue, tokens)| rig.broker.acknowledge(queue, tokens, AckOrder::Any, Urgency::CanWait));
     for (number, result) in (1..).zip(futures::future::join_all(acks).await) {
         assert_eq!(result.is_ok(), number != 7, "{number}: {result:?}");
     }
@@ -168,7 +168,9 @@ async fn batched_acks_succeed_or_fail_independently_also_on_a_full_redis() {
 
     for (round, is_full) in [false, true].into_iter().enumerate() {
         let _: String = server.command(0, &["CONFIG", "SET", "maxmemory", if is_full { "1" } else { "0" }]);
-        let acks = held.iter().map(|(queue, tokens)| rig.broker.acknowledge(queue, &tokens[round..=round], Urgency::CanWait));
+        let acks = held
+            .iter()
+            .map(|(queue, tokens)| rig.broker.acknowledge(queue, &tokens[round..=round], AckOrder::Any, Urgency::CanWait));
         let acks = futures::future::join_all(acks).await;
 
         for (queue, result) in queues.iter().zip(acks) {

@@ -1,7 +1,7 @@
 //! Lost connections, lost data, and servers that are not fit.
 
 use super::{proxy::Proxy, server::Server, *};
-use crate::broker::{Urgency, conformance::Shorthand};
+use crate::broker::{AckOrder, Urgency, conformance::Shorthand};
 
 async fn start(url: &str) -> Result<Arc<Redis>, EngineError> {
     Redis::start(url, Options::default()).await
@@ -339,7 +339,7 @@ async fn a_slow_server_is_waited_for() {
         rig.broker.append(Append::new(rig.topic.clone(), vec![message], targets, route_version))
     }));
     let tokens = [leased[0].token];
-    let acknowledged = rig.broker.acknowledge(&queue, &tokens, Urgency::Now);
+    let acknowledged = rig.broker.acknowledge(&queue, &tokens, AckOrder::Any, Urgency::Now);
     let resumed = async {
         // Less than the time after which a server is given up.
         tokio::time::sleep(Duration::from_millis(1500)).await;
@@ -408,7 +408,7 @@ async fn calls_cut_off_before_their_answer_are_carried_out_once() {
         cut_off(&server, &proxy, rig.broker.modify_deadlines(&queue, &[nack], Urgency::Now)).await,
         Ok(vec![Outcome::Done])
     );
-    let acked = cut_off(&server, &proxy, rig.broker.acknowledge(&queue, &[leased[1].token], Urgency::Now)).await;
+    let acked = cut_off(&server, &proxy, rig.broker.acknowledge(&queue, &[leased[1].token], AckOrder::Any, Urgency::Now)).await;
     assert_eq!(acked, Ok(vec![Outcome::Done]));
     let again = rig.lease(&queue, &session, 5).await;
     assert_eq!(again.iter().map(|l| l.token.attempt).collect::<Vec<_>>(), [2]);

@@ -14,10 +14,10 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    lane::{Lane, OrderedAcks},
+    lane::{Acks, Lane},
     urgency::IdleConsumers,
 };
-use crate::broker::{Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency};
+use crate::broker::{AckOrder, Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency};
 
 /// The ack deadline of a message whose ack waits, which is how long the message's key waits for a node that has failed.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub(in crate::connector) struct InOrder {
     queue: QueueRef,
     tasks: TaskTracker,
     draining: CancellationToken,
-    acks: Arc<Lane<OrderedAcks>>,
+    acks: Arc<Lane<Acks>>,
     /// With the time at which to renew each lease. A task repeats these for as long as there are any.
     waiting: Mutex<HashMap<LeaseToken, Instant>>,
     acknowledged: Notify,
@@ -48,7 +48,7 @@ impl InOrder {
         draining: CancellationToken,
         idle: Arc<IdleConsumers>,
     ) -> Arc<Self> {
-        let acks = Lane::new(broker.clone(), queue.clone(), tasks.clone(), idle);
+        let acks = Lane::new(Acks(AckOrder::ByKey), broker.clone(), queue.clone(), tasks.clone(), idle);
         Arc::new(Self { broker, queue, tasks, draining, acks, waiting: Mutex::default(), acknowledged: Notify::new() })
     }
 

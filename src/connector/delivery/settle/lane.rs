@@ -8,7 +8,7 @@ use tokio_util::task::TaskTracker;
 
 use super::urgency::{IdleConsumers, Pace, Purpose};
 use crate::broker::{
-    DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
+    AckOrder, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
     common::batcher::{Batcher, Turn},
 };
 
@@ -27,6 +27,7 @@ pub(crate) trait Operation: Send + Sync + 'static {
     fn purpose(items: &[Self::Item]) -> Purpose;
 
     fn run<'a>(
+        &self,
         broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [Self::Item],
@@ -35,7 +36,7 @@ pub(crate) trait Operation: Send + Sync + 'static {
 }
 
 /// Acknowledgements.
-pub(crate) struct Acks;
+pub(crate) struct Acks(pub AckOrder);
 
 impl Operation for Acks {
     type Item = LeaseToken;
@@ -45,32 +46,13 @@ impl Operation for Acks {
     }
 
     fn run<'a>(
+        &self,
         broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [LeaseToken],
         urgency: Urgency,
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
-        broker.acknowledge(queue, items, urgency)
-    }
-}
-
-/// Acknowledgements that must not overtake an earlier message of their ordering key.
-pub(crate) struct OrderedAcks;
-
-impl Operation for OrderedAcks {
-    type Item = LeaseToken;
-
-    fn purpose(_: &[LeaseToken]) -> Purpose {
-        Purpose::Ack
-    }
-
-    fn run<'a>(
-        broker: &'a dyn Engine,
-        queue: &'a QueueRef,
-        items: &'a [LeaseToken],
-        urgency: Urgency,
-    ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
-        broker.acknowledge_in_order(queue, items, urgency)
+        broker.acknowledge(queue, items, self.0, urgency)
     }
 }
 
@@ -85,6 +67,7 @@ impl Operation for Changes {
     }
 
     fn run<'a>(
+        &self,
         broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [DeadlineChange],
@@ -96,6 +79,7 @@ impl Operation for Changes {
 
 /// One subscription's calls of one kind.
 pub(crate) struct Lane<O: Operation> {
+    operation: O,
     broker: Arc<dyn Engine>,
     queue: QueueRef,
     tasks: TaskTracker,
@@ -105,8 +89,15 @@ pub(crate) struct Lane<O: Operation> {
 }
 
 impl<O: Operation> Lane<O> {
-    pub fn new(broker: Arc<dyn Engine>, queue: QueueRef, tasks: TaskTracker, idle: Arc<IdleConsumers>) -> Arc<Self> {
-        Arc::new(Self { broker, queue, tasks, pace: Pace::new(idle), room: Semaphore::new(MAX_WAITING), batcher: Arc::default() })
+    pub fn new(
+        operation: O,
+        broker: Arc<dyn Engine>,
+        queue: QueueRef,
+        tasks: TaskTracker,
+        idle: Arc<IdleConsumers>,
+    ) -> Arc<Self> {
+        let room = Semaphore::new(MAX_WAITING);
+        Arc::new(Self { operation, broker, queue, tasks, pace: Pace::new(idle), room, batcher: Arc::default() })
     }
 
     /// Runs the operation on the items, alone or with others'. Answers one outcome an item, in order.
@@ -129,12 +120,12 @@ impl<O: Operation> Lane<O> {
     async fn call_engine(&self, items: &[O::Item]) -> Answer {
         let urgency = self.pace.next_call(O::purpose(items));
         if items.len() <= MAX_BATCH {
-            return O::run(&*self.broker, &self.queue, items, urgency).await;
+            return self.operation.run(&*self.broker, &self.queue, items, urgency).await;
         }
 
         let mut outcomes = Vec::with_capacity(items.len());
         for part in items.chunks(MAX_BATCH) {
-            outcomes.extend(O::run(&*self.broker, &self.queue, part, Urgency::Now).await?);
+            outcomes.extend(self.operation.run(&*self.broker, &self.queue, part, Urgency::Now).await?);
         }
         Ok(outcomes)
     }

@@ -23,8 +23,8 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, Backoff, DeadlineChange, Deferral, Demand, Effect, Engine, EngineError, Expect, Filter, Kind, LeaseToken,
-        Outcome, PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef, Urgency,
+        AckOrder, Append, Backoff, DeadlineChange, Deferral, Demand, Effect, Engine, EngineError, Expect, Filter, Kind,
+        LeaseToken, Outcome, PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef, Urgency,
         conformance::{START_MS, Shorthand, change, lease_request, retry},
     },
     model::EncodedMessage,
@@ -250,12 +250,15 @@ impl World {
         self.note(format_args!("subscription {id}: ack {numbers:?}"));
         numbers.iter().for_each(|number| self.oracle.begin_ack(id, *number));
         let urgency = self.choose(&[Urgency::Now, Urgency::CanWait]);
-        self.call(async move { broker.acknowledge(&queue_ref(id), &tokens, urgency).await }, move |world, outcomes| {
-            world.note(format_args!("subscription {id}: acked {numbers:?}: {outcomes:?}"));
-            for (number, _) in numbers.into_iter().zip(outcomes).filter(|(_, outcome)| *outcome == Outcome::Done) {
-                world.oracle.confirm_ack(id, number, world.step);
-            }
-        });
+        self.call(
+            async move { broker.acknowledge(&queue_ref(id), &tokens, AckOrder::Any, urgency).await },
+            move |world, outcomes| {
+                world.note(format_args!("subscription {id}: acked {numbers:?}: {outcomes:?}"));
+                for (number, _) in numbers.into_iter().zip(outcomes).filter(|(_, outcome)| *outcome == Outcome::Done) {
+                    world.oracle.confirm_ack(id, number, world.step);
+                }
+            },
+        );
     }
 
     /// Nacks, extends or releases.

@@ -26,6 +26,7 @@ impl Operation for Counted {
     }
 
     fn run<'a>(
+        &self,
         broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [LeaseToken],
@@ -34,7 +35,7 @@ impl Operation for Counted {
         Box::pin(async move {
             CALLS.set(CALLS.get() + 1);
             tokio::task::yield_now().await;
-            broker.acknowledge(queue, items, urgency).await
+            broker.acknowledge(queue, items, AckOrder::Any, urgency).await
         })
     }
 }
@@ -52,7 +53,7 @@ async fn leased(rig: &Rig, count: usize) -> (QueueRef, Vec<LeaseToken>) {
 async fn requests_that_arrive_during_a_call_go_together_and_get_their_own_outcomes() {
     let rig = Rig::new().await;
     let (queue, tokens) = leased(&rig, 100).await;
-    let lane = Lane::<Counted>::new(rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
+    let lane = Lane::new(Counted, rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
     CALLS.set(0);
     let unknown = LeaseToken { lease: u64::MAX, ..tokens[7] };
     let mut requests: Vec<Vec<LeaseToken>> = tokens.iter().map(|token| vec![*token]).collect();
@@ -69,7 +70,7 @@ async fn requests_that_arrive_during_a_call_go_together_and_get_their_own_outcom
 async fn a_caller_that_goes_away_leaves_the_lane_working() {
     let rig = Rig::new().await;
     let (queue, tokens) = leased(&rig, 3).await;
-    let lane = Lane::<Acks>::new(rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
+    let lane = Lane::new(Acks(AckOrder::Any), rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
     let mut first = Box::pin(lane.run(vec![tokens[0]]));
     let _ = futures::poll!(first.as_mut());
     let mut second = Box::pin(lane.run(vec![tokens[1]]));
@@ -84,7 +85,7 @@ async fn a_caller_that_goes_away_leaves_the_lane_working() {
 async fn a_fault_of_the_broker_reaches_everyone() {
     let rig = Rig::new().await;
     let (queue, tokens) = leased(&rig, 2).await;
-    let lane = Lane::<Counted>::new(rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
+    let lane = Lane::new(Counted, rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
     rig.broker.close().await;
     let answers = futures::future::join(lane.run(vec![tokens[0]]), lane.run(vec![tokens[1]])).await;
     assert!(matches!(answers, (Err(EngineError::Unavailable(_)), Err(EngineError::Unavailable(_)))));
@@ -94,6 +95,6 @@ async fn a_fault_of_the_broker_reaches_everyone() {
 async fn nothing_to_do_is_done_at_once() {
     let rig = Rig::new().await;
     let (queue, _) = leased(&rig, 1).await;
-    let lane = Lane::<Acks>::new(rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
+    let lane = Lane::new(Acks(AckOrder::Any), rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
     assert_eq!(lane.run(Vec::new()).now_or_never(), Some(Ok(Vec::new())));
 }
