@@ -3,8 +3,7 @@
 //! Every call takes the lock, lets the queue decide, appends the outcome to the log and leaves the lock; then it waits until
 //! the log has written it (leases, extensions) or synced it (publishes, acknowledgements, resources). The log's committer
 //! thread gathers whatever arrives meanwhile into one write, so waiting is shared. Payloads and most of their index stay
-//! in the log; memory holds a summary per block of messages, and the state of deliveries. Stores like fjall or LMDB were measured
-//! at a third to a seventh of the throughput of the plain segmented log used here.
+//! in the log; memory holds a summary per block of messages, and the state of deliveries.
 
 mod acks;
 mod background;

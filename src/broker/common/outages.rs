@@ -17,6 +17,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::engine::{
+    leasing::SPAN_MS,
     session::is_node_session,
     unread::{is_read, mark_read},
 };
@@ -29,8 +30,6 @@ const DOUBT_MS: u64 = 2000;
 const AFTERMATH_MS: u64 = 10_000;
 /// An outage that ends further in the future is from before the clock was set back, and no longer counts.
 const SKEW_MS: u64 = 10_000;
-/// Engines round deadlines up by this much at most.
-const SPAN_MS: u64 = 50;
 
 /// A time in which no node could take an extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,6 +11,9 @@ use crate::{
     model::EncodedMessage,
 };
 
+/// Engines group deadlines in spans of this length, so a lease can end this much late. `redis/lua/common.lua` has the same number.
+pub(crate) const SPAN_MS: u64 = 50;
+
 /// What a consumer asks for in one lease call.
 #[derive(Debug, Clone)]
 pub(crate) struct Demand {

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::seq_map::SeqMap;
+use crate::broker::engine::leasing::SPAN_MS;
 
-/// Deadlines are grouped in spans of this many milliseconds; a lease is noticed to be over at most this much late.
-const SPAN_MS: u64 = 50;
 const NONE: u32 = u32::MAX;
 /// A slab up to this size is kept when it runs empty: 256 KiB, what a busy queue fills again at once.
 const KEEP: usize = 4096;
