@@ -516,7 +516,7 @@ impl Engine for Embedded {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::local("embedded")
+        Capabilities { name: "embedded", multiple_nodes: false }
     }
 
     fn controls(&self) -> Option<&dyn Controls> {

@@ -417,7 +417,7 @@ impl Engine for Postgres {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::shared("PostgreSQL")
+        Capabilities { name: "PostgreSQL", multiple_nodes: true }
     }
 
     fn guarantee(&self) -> Option<Guarantee> {

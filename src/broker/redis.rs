@@ -345,7 +345,7 @@ impl Engine for Redis {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::shared("Redis")
+        Capabilities { name: "Redis", multiple_nodes: true }
     }
 
     fn guarantee(&self) -> Option<super::Guarantee> {

@@ -65,7 +65,7 @@ impl Expiry {
         let stats = self.broker.stats(&queue).await?;
 
         // A stream that waits is use, but leaves no trace in a store of this process alone: a crash would forget it.
-        let is_unrecorded = stats.last_active_ms >= now_ms && !self.broker.capabilities().persists_idle_sessions;
+        let is_unrecorded = stats.last_active_ms >= now_ms && !self.broker.capabilities().multiple_nodes;
         // A consumer that scales to zero does not connect while every message waits for its time. Unread messages may wait too.
         let is_waiting = Controls::of(&subscription.labels).delay.is_some()
             && stats.undelivered_messages > 0

@@ -137,7 +137,7 @@ impl Resources {
     /// The subscription as it is now where another node may have changed it a moment ago.
     pub(super) async fn current(&self, entry: Arc<SubscriptionEntry>) -> Result<Arc<SubscriptionEntry>, ConnectorError> {
         let name = &entry.subscription.name;
-        if !self.broker.capabilities().stale_caches
+        if !self.broker.capabilities().multiple_nodes
             || self.catalog.version(Kind::Subscription, name.as_str()).await? == Some(entry.version)
         {
             return Ok(entry);

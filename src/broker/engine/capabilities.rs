@@ -5,24 +5,9 @@
 pub struct Capabilities {
     /// The engine's name, for operators.
     pub name: &'static str,
-    /// A record can change before this node receives the event, so cached records must be revalidated.
-    pub stale_caches: bool,
-    /// Other nodes may serve the same subscriptions, so push delivery must be divided among them.
+    /// Other nodes may use the same store. A record can then change before this node receives the event, push delivery must be
+    /// divided among the nodes, and the engine itself stores that an idle stream is using a subscription.
     pub multiple_nodes: bool,
-    /// The engine itself stores that an idle stream is using a subscription.
-    pub persists_idle_sessions: bool,
-}
-
-impl Capabilities {
-    /// An engine whose data belongs to one process.
-    pub(crate) const fn local(name: &'static str) -> Self {
-        Self { name, stale_caches: false, multiple_nodes: false, persists_idle_sessions: false }
-    }
-
-    /// An engine whose data several nodes share.
-    pub(crate) const fn shared(name: &'static str) -> Self {
-        Self { name, stale_caches: true, multiple_nodes: true, persists_idle_sessions: true }
-    }
 }
 
 /// The durability in effect: what holds a write by the time it is confirmed.

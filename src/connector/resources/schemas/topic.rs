@@ -83,7 +83,7 @@ impl Resources {
 
     /// After a change of a schema: makes every node look its topics up again before it takes their next message.
     pub(in crate::connector) async fn renew_topics_of(&self, schema: &SchemaName) -> Result<(), ConnectorError> {
-        if !self.broker.capabilities().stale_caches {
+        if !self.broker.capabilities().multiple_nodes {
             return Ok(());
         }
         let mut pages = Pages::new(self.broker.as_ref(), Kind::Topic, "projects/");
