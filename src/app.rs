@@ -96,7 +96,7 @@ fn announce(config: &Config, started: &Started<'_>) -> Result<(), Error> {
         tls = config.api.tls.is_set(),
         auth = ?config.auth.mode(),
         broker = %config.broker,
-        durability = core.and_then(|core| core.broker.guarantee()).map_or_else(|| "unknown".into(), |g| g.to_string()),
+        durability = core.map_or_else(|| "unknown".into(), |core| core.broker.guarantee().to_string()),
         node = core.map_or("", |core| core.connector.config().node_id.as_str()),
         "landline started"
     );

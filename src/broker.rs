@@ -19,7 +19,7 @@ pub(crate) use self::{
     common::{durability::Findings, seq_set::SeqSet},
     engine::{
         Engine,
-        capabilities::{Capabilities, Guarantee},
+        capabilities::{Capabilities, Guarantee, Health},
         cutoff::{Custody, Cutoff, Reach},
         error::EngineError,
         holders::{Holders, QueueHolder},

@@ -19,11 +19,7 @@ pub(crate) use self::{
     relocation::{relocate, require_moved},
     restore::{Restored, rehearse, restore},
 };
-use crate::{
-    broker::{Engine, EngineError, engine::bulk::Bulk},
-    connector,
-    model::text,
-};
+use crate::{broker::EngineError, connector, model::text};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -95,8 +91,4 @@ impl fmt::Display for Summary {
         }
         Ok(())
     }
-}
-
-fn bulk(broker: &dyn Engine) -> Result<&dyn Bulk, Error> {
-    broker.bulk().ok_or_else(|| Error::Rejected("this broker does not support backups".into()))
 }

@@ -128,7 +128,7 @@ async fn the_backlog_quota_holds_from_the_start_and_notices_unreported_changes()
     assert!(!quota.admit("p1", 1).await);
 
     let queue = site.node.resources.subscription(&warehouse()).await.unwrap().queue.clone();
-    site.rig.broker.seek_filtered(&queue, SeekTarget::Time(site.rig.broker.now_ms() + 1000), None).await.unwrap();
+    site.rig.broker.seek(&queue, SeekTarget::Time(site.rig.broker.now_ms() + 1000), None).await.unwrap();
     sleep(Duration::from_secs(2)).await;
     assert!(quota.admit("p1", 1).await);
 

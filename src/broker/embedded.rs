@@ -37,6 +37,7 @@ mod unwanted;
 mod upgrade_time;
 
 use std::{
+    collections::HashMap,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -48,6 +49,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
 
 pub use self::{clock::Clock, log::Durability};
 use self::{
@@ -58,10 +60,12 @@ use self::{
 };
 use super::{
     AckOrder, Append, Appended, Attached, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Engine,
-    EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek, PeekRequest, Peeked,
-    QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
+    EngineError, Event, Filter, Health, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek, PeekRequest,
+    Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
     common::outages::{Knowledge, Outages},
     engine::{
+        Wanted,
+        bulk::Bulk,
         controls::{Controls, DuplicateFilter},
         room::{DEAD_LETTER_BYTES, Fetched, Room},
     },
@@ -283,33 +287,12 @@ impl Engine for Embedded {
         self.shared.events.subscribe()
     }
 
-    fn now_ms(&self) -> u64 {
-        self.shared.clock.now_ms()
-    }
-
-    fn share_memory_with(&self, pools: &Arc<Pools>) {
-        self.shared.state.lock().limits.pools = Some(pools.clone());
-    }
-
-    fn outages(&self) -> Option<&Outages> {
-        Some(&self.shared.outages)
-    }
-
-    async fn ready(&self) -> Result<(), EngineError> {
-        self.shared.open()?;
-        Ok(self.shared.log.admit(AppendKind::Control)?)
-    }
-
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         let state = self.shared.state.lock();
         let log = state.topics.get(&topic.incarnation).filter(|t| !t.closed).ok_or(EngineError::Gone)?;
         let attached = |(name, incarnation): (&String, &u64)| Attached { name: name.clone(), incarnation: *incarnation };
         let subscriptions = log.attached.iter().map(attached).collect();
         Ok(Route { version: log.route_version, subscriptions })
-    }
-
-    async fn last_published_ms(&self, topic: &TopicRef) -> Result<u64, EngineError> {
-        Ok(self.shared.state.lock().topics.get(&topic.incarnation).map_or(0, |log| log.earliest_publish_ms()))
     }
 
     async fn list_attached(&self, topic: &TopicRef, after: &str, limit: usize) -> Result<Vec<String>, EngineError> {
@@ -319,8 +302,17 @@ impl Engine for Embedded {
         Ok(names.filter(|name| *name != after).take(limit).cloned().collect())
     }
 
+    /// Changes come only from this node, whose connector already delays them.
+    async fn hold_route(&self, _: &TopicRef, _: CancellationToken) -> Result<(), EngineError> {
+        Ok(())
+    }
+
     async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         self.shared.append(append).await
+    }
+
+    async fn last_published_ms(&self, topic: &TopicRef) -> Result<u64, EngineError> {
+        Ok(self.shared.state.lock().topics.get(&topic.incarnation).map_or(0, |log| log.earliest_publish_ms()))
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
@@ -329,6 +321,10 @@ impl Engine for Embedded {
 
     fn detach(&self, queue: &QueueRef, session: &Arc<Session>) {
         self.shared.state.lock().detach(queue.incarnation, session);
+    }
+
+    fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
+        self.shared.state.lock().rest(queue.incarnation, session);
     }
 
     async fn join_client(&self, queue: &QueueRef, session: &Arc<Session>, _: Duration) -> Result<Vec<u64>, EngineError> {
@@ -341,10 +337,6 @@ impl Engine for Embedded {
 
     async fn touch(&self, queue: &QueueRef) -> Result<(), EngineError> {
         self.shared.on_queue(queue, Need::Nothing, |_, _, _, _| ((), Vec::new())).map(drop)
-    }
-
-    fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
-        self.shared.state.lock().rest(queue.incarnation, session);
     }
 
     async fn lease(&self, demand: Demand, mut room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
@@ -414,42 +406,6 @@ impl Engine for Embedded {
         Ok(self.shared.log.written(position).await?)
     }
 
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
-        let shared = &self.shared;
-        shared.open()?;
-        let (position, adopted) = {
-            let mut state = shared.state.lock();
-            shared.log.admit(AppendKind::Control)?;
-            let now_ms = shared.tick(&mut state);
-            let mut fx = Effects::default();
-            state.at(queue.incarnation, target.into(), now_ms, &mut fx)?;
-            state.seek(queue.incarnation, target, now_ms, &mut fx)?;
-            let op = Op::Seek { now_ms, queue: queue.incarnation, target };
-            let position = shared.record(&op, true).inspect_err(|error| shared.fail(error))?;
-            let adopted = std::mem::take(&mut fx.adopted);
-            shared.finish(&mut state, queue, fx);
-            (position, adopted)
-        };
-        if let Some(filter) = filter {
-            for (block, bits) in adopted.blocks() {
-                shared.sift(queue, bits.iter().map(|at| block * BLOCK + at as u64).collect(), &filter).await?;
-            }
-        }
-        Ok(shared.log.durable(position).await?)
-    }
-
-    async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
-        self.shared.replay(queue, cutoff, filter).await
-    }
-
-    async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
-        self.shared.cut_off(queue, cutoff).await
-    }
-
-    async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {
-        self.shared.discard(queue, offsets).await
-    }
-
     async fn take_dead_letters(
         &self,
         queue: &QueueRef,
@@ -489,8 +445,58 @@ impl Engine for Embedded {
         Ok(self.shared.log.durable(position).await?)
     }
 
+    async fn seek(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
+        let shared = &self.shared;
+        shared.open()?;
+        let (position, adopted) = {
+            let mut state = shared.state.lock();
+            shared.log.admit(AppendKind::Control)?;
+            let now_ms = shared.tick(&mut state);
+            let mut fx = Effects::default();
+            state.at(queue.incarnation, target.into(), now_ms, &mut fx)?;
+            state.seek(queue.incarnation, target, now_ms, &mut fx)?;
+            let op = Op::Seek { now_ms, queue: queue.incarnation, target };
+            let position = shared.record(&op, true).inspect_err(|error| shared.fail(error))?;
+            let adopted = std::mem::take(&mut fx.adopted);
+            shared.finish(&mut state, queue, fx);
+            (position, adopted)
+        };
+        if let Some(filter) = filter {
+            for (block, bits) in adopted.blocks() {
+                shared.sift(queue, bits.iter().map(|at| block * BLOCK + at as u64).collect(), &filter).await?;
+            }
+        }
+        Ok(shared.log.durable(position).await?)
+    }
+
+    /// A seek itself reaches all of them.
+    async fn omitted_by_seek(&self, _: &QueueRef, _: u64, _: &Wanted<'_>, _: usize) -> Result<Vec<EncodedMessage>, EngineError> {
+        Ok(Vec::new())
+    }
+
+    async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
+        self.shared.replay(queue, cutoff, filter).await
+    }
+
+    async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
+        self.shared.cut_off(queue, cutoff).await
+    }
+
+    async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {
+        self.shared.discard(queue, offsets).await
+    }
+
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         self.shared.inspect(queue, |stats, _| stats).await
+    }
+
+    async fn schedule_stats(&self, queue: &QueueRef, listing: Listing) -> Result<ScheduleStats, EngineError> {
+        self.shared.inspect(queue, |stats, q| q.schedule_stats(stats, listing)).await
+    }
+
+    /// `stats` needs no round trip.
+    async fn quiet_stats(&self, _: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
+        Ok(HashMap::new())
     }
 
     async fn held_bytes(&self, holders: &crate::broker::Holders) -> Result<u64, EngineError> {
@@ -498,8 +504,8 @@ impl Engine for Embedded {
         Ok(self.shared.state.lock().held_bytes(holders))
     }
 
-    async fn schedule_stats(&self, queue: &QueueRef, listing: Listing) -> Result<ScheduleStats, EngineError> {
-        self.shared.inspect(queue, |stats, q| q.schedule_stats(stats, listing)).await
+    async fn largest_backlog(&self) -> Option<String> {
+        None
     }
 
     async fn peek(&self, request: PeekRequest, mut room: Room) -> Result<Fetched<Peek>, EngineError> {
@@ -519,20 +525,43 @@ impl Engine for Embedded {
         Capabilities { name: "embedded", multiple_nodes: false }
     }
 
-    fn controls(&self) -> Option<&dyn Controls> {
-        Some(self)
+    fn guarantee(&self) -> super::Guarantee {
+        self.guarantee.clone()
     }
 
-    fn guarantee(&self) -> Option<super::Guarantee> {
-        Some(self.guarantee.clone())
+    fn has_objection(&self) -> bool {
+        false
+    }
+
+    fn health(&self) -> Health {
+        inspection::health(&self.shared)
     }
 
     fn metrics(&self) -> Vec<Metric> {
         inspection::metrics(&self.shared)
     }
 
-    fn bulk(&self) -> Option<&dyn super::engine::bulk::Bulk> {
-        Some(self)
+    fn now_ms(&self) -> u64 {
+        self.shared.clock.now_ms()
+    }
+
+    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
+        Ok(self.now_ms())
+    }
+
+    fn share_memory_with(&self, pools: &Arc<Pools>) {
+        self.shared.state.lock().limits.pools = Some(pools.clone());
+    }
+
+    fn set_leader(&self, _: bool) {}
+
+    fn outages(&self) -> &Outages {
+        &self.shared.outages
+    }
+
+    async fn ready(&self) -> Result<(), EngineError> {
+        self.shared.open()?;
+        Ok(self.shared.log.admit(AppendKind::Control)?)
     }
 
     async fn close(&self) {
@@ -546,6 +575,14 @@ impl Engine for Embedded {
             let _ = tokio::task::spawn_blocking(move || workers.into_iter().for_each(|w| drop(w.join()))).await;
         }
         self.shared.log.close().await;
+    }
+
+    fn bulk(&self) -> &dyn Bulk {
+        self
+    }
+
+    fn controls(&self) -> Option<&dyn Controls> {
+        Some(self)
     }
 }
 

@@ -29,7 +29,8 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    capabilities::{Capabilities, Guarantee},
+    bulk::Bulk,
+    capabilities::{Capabilities, Guarantee, Health},
     cutoff::Cutoff,
     error::EngineError,
     holders::Holders,
@@ -52,8 +53,12 @@ pub(crate) type Wanted<'a> = dyn Fn(&EncodedMessage, u64) -> bool + Send + Sync 
 ///
 /// Any future may be dropped at any point. The call then takes effect or not, and a lease that nobody received is released
 /// without counting an attempt.
+///
+/// Only the accessors of optional interfaces have a default, so the compiler reports an engine that lacks any other method.
 #[async_trait]
 pub(crate) trait Engine: Send + Sync + 'static {
+    // ---- Records
+
     /// Reads one record.
     async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, EngineError>;
 
@@ -62,14 +67,10 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// The same as [`list`](Self::list), but returns only once the result is as durable as a confirmed change. A record can be
     /// read, or be missing, because of a change that failed or is still in flight.
-    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
-        self.list(kind, prefix, after, limit).await
-    }
+    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError>;
 
     /// Whether at least `count` records have names that start with `prefix`. It sees every confirmed change of any node.
-    async fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> Result<bool, EngineError> {
-        Ok(self.list(kind, prefix, "", count).await?.len() >= count)
-    }
+    async fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> Result<bool, EngineError>;
 
     /// Applies one change and returns the record's new version.
     ///
@@ -81,50 +82,25 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Subscribes to events. A receiver that falls behind must treat that as [`Event::Reset`].
     fn events(&self) -> broadcast::Receiver<Event>;
 
-    /// The broker's clock.
-    fn now_ms(&self) -> u64;
-
-    /// Reads the store's clock again, and returns the time by which expired resources may be deleted.
-    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
-        Ok(self.now_ms())
-    }
-
-    /// Tells an engine that keeps its state in the node's memory what else uses that memory.
-    fn share_memory_with(&self, _pools: &Arc<Pools>) {}
-
-    /// Tells the engine whether its node does the periodic work that one node can do for all. It does until it is told otherwise.
-    fn set_leader(&self, _is_leader: bool) {}
-
-    /// Where the node tells the engine of [outages](super::outages). `None` if the engine only passes calls on to others.
-    fn outages(&self) -> Option<&Outages> {
-        None
-    }
-
-    /// Returns once the store has shown that it works.
-    async fn ready(&self) -> Result<(), EngineError>;
+    // ---- Publishing
 
     /// Reads which subscriptions are attached to a topic.
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError>;
 
-    /// The first `limit` names in a topic's route that sort after `after`. The default reads the whole route.
-    async fn list_attached(&self, topic: &TopicRef, after: &str, limit: usize) -> Result<Vec<String>, EngineError> {
-        let names = self.route(topic).await?.subscriptions.into_iter().map(|attached| attached.name);
-        Ok(names.filter(|name| name.as_str() > after).take(limit).collect())
-    }
+    /// The first `limit` names in a topic's route that sort after `after`.
+    async fn list_attached(&self, topic: &TopicRef, after: &str, limit: usize) -> Result<Vec<String>, EngineError>;
 
     /// Delays the changes of a topic's route on all nodes, until `released` is cancelled or for
     /// [`MAX_ROUTE_HOLD`](super::MAX_ROUTE_HOLD). Those in flight may still complete. Only fairness depends on this.
-    async fn hold_route(&self, _topic: &TopicRef, _released: CancellationToken) -> Result<(), EngineError> {
-        Ok(())
-    }
+    async fn hold_route(&self, topic: &TopicRef, released: CancellationToken) -> Result<(), EngineError>;
 
     /// Stores messages durably, all or none, and makes them available to the targets.
     async fn append(&self, append: Append) -> Result<Appended, EngineError>;
 
     /// No stored message of the topic has a later publish time. This is ahead of the clock if that was set back.
-    async fn last_published_ms(&self, _topic: &TopicRef) -> Result<u64, EngineError> {
-        self.cleanup_ms().await
-    }
+    async fn last_published_ms(&self, topic: &TopicRef) -> Result<u64, EngineError>;
+
+    // ---- Sessions
 
     /// Tells the engine that a session waits on a queue. It is woken when a lease may give it something: fairly, in turn,
     /// and only as many sessions as there is work for.
@@ -133,29 +109,22 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Ends the session. Its outstanding messages keep their leases, but count against no flow control.
     fn detach(&self, queue: &QueueRef, session: &Arc<Session>);
 
+    /// The attached session will not lease for a while: until it does, it is not woken for messages, and a wake it was given
+    /// goes to another.
+    fn rest(&self, queue: &QueueRef, session: &Arc<Session>);
+
     /// Returns the sessions of this session's [client](super::ClientTag) that hold [read](super::unread) messages, whether they
     /// are attached to any node or not. That can include this session. For `duration`, the client's other sessions can find it.
-    async fn join_client(
-        &self,
-        _queue: &QueueRef,
-        _session: &Arc<Session>,
-        _duration: Duration,
-    ) -> Result<Vec<u64>, EngineError> {
-        Ok(Vec::new())
-    }
+    async fn join_client(&self, queue: &QueueRef, session: &Arc<Session>, duration: Duration) -> Result<Vec<u64>, EngineError>;
 
     /// Makes the read messages of the session `from` count against `to`, which is attached and has no lease call in
     /// progress. Their tokens, deadlines and ordering keys are unaffected. Returns whether there were any.
-    async fn transfer_leases(&self, _queue: &QueueRef, _from: u64, _to: &Arc<Session>) -> Result<bool, EngineError> {
-        Ok(false)
-    }
+    async fn transfer_leases(&self, queue: &QueueRef, from: u64, to: &Arc<Session>) -> Result<bool, EngineError>;
 
     /// Counts as use of the queue, for the expiration of idle subscriptions.
     async fn touch(&self, queue: &QueueRef) -> Result<(), EngineError>;
 
-    /// The attached session will not lease for a while: until it does, it is not woken for messages, and a wake it was given
-    /// goes to another. Engines that wake every session need not do anything.
-    fn rest(&self, _queue: &QueueRef, _session: &Arc<Session>) {}
+    // ---- Delivery
 
     /// Leases available messages; an empty result means that there are none for this session, which is woken later if it
     /// is attached.
@@ -179,9 +148,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Tells whether acknowledging these tokens together would overtake an unacknowledged message of the same ordering key.
     /// Changes nothing. Each outcome is [`Outcome::Done`] if not, [`Outcome::Retry`] if so, and [`Outcome::Invalid`] if the
     /// token's lease is over.
-    async fn ack_order(&self, _queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
-        Ok(vec![Outcome::Done; tokens.len()])
-    }
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError>;
 
     /// Moves deadlines. Returns one outcome per change, in order. Extending or shortening a lease that is over does nothing.
     async fn modify_deadlines(
@@ -198,12 +165,10 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// had, in order.
     async fn change_unread(
         &self,
-        _queue: &QueueRef,
+        queue: &QueueRef,
         tokens: &[LeaseToken],
-        _action: UnreadAction,
-    ) -> Result<Vec<LeaseState>, EngineError> {
-        Ok(vec![LeaseState::Ended; tokens.len()])
-    }
+        action: UnreadAction,
+    ) -> Result<Vec<LeaseState>, EngineError>;
 
     /// Ends leases without counting an attempt, and keeps each message and the later ones of its ordering key until a time. A
     /// message may be offered earlier.
@@ -211,35 +176,6 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// The times follow from the subscription's record of `record_version`. If the engine knows a later one, it releases the
     /// messages instead. 0 stands for any version.
     async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError>;
-
-    /// Moves a queue to another point of its retained messages. Every lease ends, and late tokens no longer settle anything.
-    /// A seek may reach messages from before the queue existed, or from another queue's snapshot; `filter` selects among those.
-    ///
-    /// # Errors
-    /// [`EngineError::Gone`] for an unknown snapshot.
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError>;
-
-    /// The messages that `is_wanted` accepts and that a seek to the snapshot would leave out, because the queue was excluded from
-    /// them when they were published. Stops once they exceed `max_bytes`.
-    async fn omitted_by_seek(
-        &self,
-        _queue: &QueueRef,
-        _snapshot: u64,
-        _is_wanted: &Wanted<'_>,
-        _max_bytes: usize,
-    ) -> Result<Vec<EncodedMessage>, EngineError> {
-        Ok(Vec::new())
-    }
-
-    /// A seek to the time of a cutoff, which treats the earlier messages that it spares like later ones. Its reach is
-    /// [`Replay`](super::Reach::Replay).
-    async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError>;
-
-    /// The offsets of the messages from before a cutoff that it does not spare. Deferred messages may be left out.
-    async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError>;
-
-    /// Removes messages wherever they are, as the end of their retention does.
-    async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError>;
 
     /// Takes up to `max` dead letters; each is returned again after `hold` unless it is settled.
     async fn take_dead_letters(
@@ -253,6 +189,37 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Settles dead letters: forwarded ones are removed, the others go back into the queue for another delivery.
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError>;
 
+    // ---- Seeking and expiry
+
+    /// Moves a queue to another point of its retained messages. Every lease ends, and late tokens no longer settle anything.
+    /// A seek may reach messages from before the queue existed, or from another queue's snapshot; `filter` selects among those.
+    ///
+    /// # Errors
+    /// [`EngineError::Gone`] for an unknown snapshot.
+    async fn seek(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError>;
+
+    /// The messages that `is_wanted` accepts and that a seek to the snapshot would leave out, because the queue was excluded from
+    /// them when they were published. Stops once they exceed `max_bytes`.
+    async fn omitted_by_seek(
+        &self,
+        queue: &QueueRef,
+        snapshot: u64,
+        is_wanted: &Wanted<'_>,
+        max_bytes: usize,
+    ) -> Result<Vec<EncodedMessage>, EngineError>;
+
+    /// A seek to the time of a cutoff, which treats the earlier messages that it spares like later ones. Its reach is
+    /// [`Replay`](super::Reach::Replay).
+    async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError>;
+
+    /// The offsets of the messages from before a cutoff that it does not spare. Deferred messages may be left out.
+    async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError>;
+
+    /// Removes messages wherever they are, as the end of their retention does.
+    async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError>;
+
+    // ---- Inspection of queues
+
     /// The queue's state now.
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError>;
 
@@ -261,41 +228,67 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// The statistics of those queues, by incarnation, that the engine can report in bulk. The others need
     /// [`stats`](Self::stats). The time of last use may lag by some minutes.
-    async fn quiet_stats(&self, _queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
-        Ok(HashMap::new())
-    }
+    async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError>;
 
-    /// An estimate of the bytes that some holders of a topic keep, in which a message counts about once. It errs upward. The
-    /// default knows only the backlogs.
-    async fn held_bytes(&self, holders: &Holders) -> Result<u64, EngineError> {
-        Ok(holders.backlog_bytes())
-    }
+    /// An estimate of the bytes that some holders of a topic keep, in which a message counts about once. It errs upward.
+    async fn held_bytes(&self, holders: &Holders) -> Result<u64, EngineError>;
+
+    /// The subscription that had the largest backlog when a publish was last rejected with [`EngineError::Full`], if the engine
+    /// tracks that. It can be in any project.
+    async fn largest_backlog(&self) -> Option<String>;
 
     /// Reads a queue's unacknowledged messages, including outstanding ones, and changes nothing. Between two calls, messages may
     /// arrive and leave, and a seek may change their offsets.
     async fn peek(&self, request: PeekRequest, room: Room) -> Result<Fetched<Peek>, EngineError>;
 
+    // ---- Inspection of the engine
+
     /// The engine's name and fixed properties.
     fn capabilities(&self) -> Capabilities;
 
-    /// The durability in effect, as last observed; `None` if the engine does not report it. Does not block.
-    fn guarantee(&self) -> Option<Guarantee> {
-        None
-    }
+    /// The durability in effect, as last observed. Does not block.
+    fn guarantee(&self) -> Guarantee;
 
     /// Whether one of those risks would keep a new installation from starting.
-    fn has_objection(&self) -> bool {
-        false
-    }
+    fn has_objection(&self) -> bool;
+
+    /// The conditions that the diagnosis looks for, as this node knows them. Does not block.
+    fn health(&self) -> Health;
+
+    /// The engine's own state on this node, for display and export. Does not block.
+    fn metrics(&self) -> Vec<Metric>;
+
+    // ---- Time and lifecycle
+
+    /// The broker's clock.
+    fn now_ms(&self) -> u64;
+
+    /// Reads the store's clock again, and returns the time by which expired resources may be deleted.
+    async fn cleanup_ms(&self) -> Result<u64, EngineError>;
+
+    /// Tells an engine that keeps its state in the node's memory what else uses that memory.
+    fn share_memory_with(&self, pools: &Arc<Pools>);
+
+    /// Tells the engine whether its node does the periodic work that one node can do for all. It does until it is told otherwise.
+    fn set_leader(&self, is_leader: bool);
+
+    /// Where the node tells the engine of [outages](super::common::outages).
+    fn outages(&self) -> &Outages;
+
+    /// Returns once the store has shown that it works.
+    async fn ready(&self) -> Result<(), EngineError>;
+
+    /// Writes what is pending and stops background work. Later calls return [`EngineError::Unavailable`].
+    async fn close(&self);
+
+    // ---- Further interfaces
+
+    /// Export and import for backups.
+    fn bulk(&self) -> &dyn Bulk;
 
     /// The controls that the emulator needs, if the engine has them.
     fn controls(&self) -> Option<&dyn controls::Controls> {
         None
-    }
-
-    /// The engine's own state on this node. Does not block.
-    fn metrics(&self) -> Vec<Metric> {
-        Vec::new()
     }
 
     /// The messages that applications write directly into the store, if the engine offers that.
@@ -303,22 +296,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// Export and import for backups, if the engine offers them.
-    fn bulk(&self) -> Option<&dyn bulk::Bulk> {
-        None
-    }
-
-    /// The subscription that had the largest backlog when a publish was last rejected with [`EngineError::Full`], if the engine
-    /// tracks that. It can be in any project.
-    async fn largest_backlog(&self) -> Option<String> {
-        None
-    }
-
     /// The calls that exist for Redis alone, if the engine has them.
     fn redis_extras(&self) -> Option<&dyn RedisExtras> {
         None
     }
-
-    /// Writes what is pending and stops background work. Later calls return [`EngineError::Unavailable`].
-    async fn close(&self);
 }

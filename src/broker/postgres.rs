@@ -53,15 +53,17 @@ use self::{
 };
 use super::{
     AckOrder, Append, Appended, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
-    EngineError, Event, Expect, Filter, Guarantee, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
+    EngineError, Event, Expect, Filter, Guarantee, Health, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
     PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
     common::outages::Outages,
     engine::{
+        bulk::Bulk,
         outbox::Outbox,
         room::{Fetched, Room},
     },
 };
+use crate::budget::Pools;
 
 const MAX_THREADS: usize = 8;
 /// How long closing waits for calls in flight.
@@ -220,31 +222,6 @@ impl Engine for Postgres {
         self.node.events.subscribe()
     }
 
-    fn now_ms(&self) -> u64 {
-        self.node.clock.now_ms()
-    }
-
-    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
-        self.node.clock.cleanup_ms(&*self.node.database.get().await?).await
-    }
-
-    fn outages(&self) -> Option<&Outages> {
-        Some(&self.node.outages)
-    }
-
-    fn set_leader(&self, is_leader: bool) {
-        self.node.is_leader.store(is_leader, Relaxed);
-    }
-
-    async fn ready(&self) -> Result<(), EngineError> {
-        self.node.ready().await
-    }
-
-    async fn last_published_ms(&self, topic: &TopicRef) -> Result<u64, EngineError> {
-        let connection = self.node.database.get_for(Purpose::Lookup).await?;
-        connection.call(sql::LastPublished { topic: topic.incarnation.cast_signed() }).one().await
-    }
-
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         catalog::route(&*self.node.database.get_for(Purpose::Lookup).await?, topic).await
     }
@@ -265,6 +242,11 @@ impl Engine for Postgres {
         append::submit(&self.node, append).await.inspect_err(note)
     }
 
+    async fn last_published_ms(&self, topic: &TopicRef) -> Result<u64, EngineError> {
+        let connection = self.node.database.get_for(Purpose::Lookup).await?;
+        connection.call(sql::LastPublished { topic: topic.incarnation.cast_signed() }).one().await
+    }
+
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
         self.node.send(queue, Message::Attach(session.clone()));
         session.wake();
@@ -272,6 +254,10 @@ impl Engine for Postgres {
 
     fn detach(&self, queue: &QueueRef, session: &Arc<Session>) {
         self.node.send(queue, Message::Detach { session: session.id, at_ms: self.now_ms() });
+    }
+
+    fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
+        self.node.send(queue, Message::Rest(session.id));
     }
 
     async fn join_client(&self, queue: &QueueRef, session: &Arc<Session>, _: Duration) -> Result<Vec<u64>, EngineError> {
@@ -284,10 +270,6 @@ impl Engine for Postgres {
 
     async fn touch(&self, queue: &QueueRef) -> Result<(), EngineError> {
         self.node.call(queue, Call::Touch).await
-    }
-
-    fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
-        self.node.send(queue, Message::Rest(session.id));
     }
 
     async fn lease(&self, demand: Demand, mut room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
@@ -348,7 +330,24 @@ impl Engine for Postgres {
         self.settle(queue, Settlement::Defer { deferrals: deferrals.to_vec(), record_version }, Urgency::Now).await.map(drop)
     }
 
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
+    async fn take_dead_letters(
+        &self,
+        queue: &QueueRef,
+        max: usize,
+        hold: Duration,
+        mut room: Room,
+    ) -> Result<Fetched<Vec<DeadLetter>>, EngineError> {
+        let taken = self.node.call(queue, |reply| Call::TakeDead(max, hold, reply)).await?;
+        let letter = |((token, attempts), message)| DeadLetter { token, attempts, message };
+        let messages = self.node.read_leased(&taken, &mut room).await?;
+        Ok(room.finish(messages.into_iter().map(letter).collect()))
+    }
+
+    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
+        self.settle(queue, Settlement::Dead { tokens: tokens.to_vec(), forwarded }, Urgency::Now).await.map(drop)
+    }
+
+    async fn seek(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         self.node.call(queue, |reply| Call::Seek(target, SeqSet::default(), filter, reply)).await
     }
 
@@ -375,23 +374,6 @@ impl Engine for Postgres {
         self.node.call(queue, |reply| Call::Discard(offsets, reply)).await
     }
 
-    async fn take_dead_letters(
-        &self,
-        queue: &QueueRef,
-        max: usize,
-        hold: Duration,
-        mut room: Room,
-    ) -> Result<Fetched<Vec<DeadLetter>>, EngineError> {
-        let taken = self.node.call(queue, |reply| Call::TakeDead(max, hold, reply)).await?;
-        let letter = |((token, attempts), message)| DeadLetter { token, attempts, message };
-        let messages = self.node.read_leased(&taken, &mut room).await?;
-        Ok(room.finish(messages.into_iter().map(letter).collect()))
-    }
-
-    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
-        self.settle(queue, Settlement::Dead { tokens: tokens.to_vec(), forwarded }, Urgency::Now).await.map(drop)
-    }
-
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         self.inspect(queue, Call::Stats).await
     }
@@ -408,6 +390,10 @@ impl Engine for Postgres {
         statistics::held_bytes(&self.node, holders).await
     }
 
+    async fn largest_backlog(&self) -> Option<String> {
+        None
+    }
+
     async fn peek(&self, request: PeekRequest, mut room: Room) -> Result<Fetched<Peek>, EngineError> {
         let queue = request.queue.clone();
         let (seen, next) = self.inspect(&queue, |reply| Call::Peek(request, reply)).await?;
@@ -420,24 +406,42 @@ impl Engine for Postgres {
         Capabilities { name: "PostgreSQL", multiple_nodes: true }
     }
 
-    fn guarantee(&self) -> Option<Guarantee> {
-        Some(self.node.guarantee.lock().clone())
+    fn guarantee(&self) -> Guarantee {
+        self.node.guarantee.lock().clone()
     }
 
     fn has_objection(&self) -> bool {
         self.node.has_objection.load(Relaxed)
     }
 
+    fn health(&self) -> Health {
+        Health { is_short_of_space: self.node.usage.is_short_of_space(), ..Health::default() }
+    }
+
     fn metrics(&self) -> Vec<Metric> {
         self.node.metrics()
     }
 
-    fn outbox(&self) -> Option<Arc<dyn Outbox>> {
-        Some(self.node.clone())
+    fn now_ms(&self) -> u64 {
+        self.node.clock.now_ms()
     }
 
-    fn bulk(&self) -> Option<&dyn super::engine::bulk::Bulk> {
-        Some(self)
+    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
+        self.node.clock.cleanup_ms(&*self.node.database.get().await?).await
+    }
+
+    fn share_memory_with(&self, _: &Arc<Pools>) {}
+
+    fn set_leader(&self, is_leader: bool) {
+        self.node.is_leader.store(is_leader, Relaxed);
+    }
+
+    fn outages(&self) -> &Outages {
+        &self.node.outages
+    }
+
+    async fn ready(&self) -> Result<(), EngineError> {
+        self.node.ready().await
     }
 
     async fn close(&self) {
@@ -445,6 +449,14 @@ impl Engine for Postgres {
         self.node.tasks.close();
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.node.tasks.wait()).await;
         self.node.database.close();
+    }
+
+    fn bulk(&self) -> &dyn Bulk {
+        self
+    }
+
+    fn outbox(&self) -> Option<Arc<dyn Outbox>> {
+        Some(self.node.clone())
     }
 }
 

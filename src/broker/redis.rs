@@ -52,15 +52,19 @@ use tokio_util::sync::CancellationToken;
 use self::{address::Address, connection::Shards, node::Node};
 use super::{
     AckOrder, Append, Appended, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
-    EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek, PeekRequest,
-    QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
+    EngineError, Event, Expect, Filter, Health, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
+    PeekRequest, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
+    Urgency,
     common::{durability::Probed, outages::Outages},
     engine::{
+        Wanted,
+        bulk::Bulk,
         redis_extras::RedisExtras,
         room::{Fetched, Room},
         streams::{Direction, NativeStream},
     },
 };
+use crate::{budget::Pools, model::EncodedMessage};
 
 pub use durability::Durability;
 pub(crate) use inspect::describe_subscription;
@@ -189,29 +193,13 @@ impl Engine for Redis {
         self.node.queues.events.subscribe()
     }
 
-    fn now_ms(&self) -> u64 {
-        self.node.executor.clock.now_ms()
-    }
-
-    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
-        self.node.executor.cleanup_ms().await
-    }
-
-    fn outages(&self) -> Option<&Outages> {
-        Some(&self.node.executor.outages)
-    }
-
-    async fn ready(&self) -> Result<(), EngineError> {
-        futures::future::try_join(self.node.executor.learn_time(), self.node.catalog.check_format()).await?;
-        self.node.executor.shards.check_writable().await
-    }
-
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         self.node.catalog.route(topic).await
     }
 
-    async fn last_published_ms(&self, topic: &TopicRef) -> Result<u64, EngineError> {
-        self.node.last_published_ms(topic).await
+    async fn list_attached(&self, topic: &TopicRef, after: &str, limit: usize) -> Result<Vec<String>, EngineError> {
+        let names = self.route(topic).await?.subscriptions.into_iter().map(|attached| attached.name);
+        Ok(names.filter(|name| name.as_str() > after).take(limit).collect())
     }
 
     async fn hold_route(&self, topic: &TopicRef, released: CancellationToken) -> Result<(), EngineError> {
@@ -220,6 +208,10 @@ impl Engine for Redis {
 
     async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         self.node.publishing.append(append).await
+    }
+
+    async fn last_published_ms(&self, topic: &TopicRef) -> Result<u64, EngineError> {
+        self.node.last_published_ms(topic).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
@@ -290,24 +282,6 @@ impl Engine for Redis {
         self.node.leasing.defer(queue, deferrals, record_version).await
     }
 
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
-        self.node.publishing.catch_up_for_seek(queue).await?;
-        self.node.seeking.seek(queue, target, filter, None).await
-    }
-
-    async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
-        self.node.publishing.catch_up_for_seek(queue).await?;
-        self.node.seeking.seek(queue, SeekTarget::Time(cutoff.time_ms), filter, Some(cutoff)).await
-    }
-
-    async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
-        self.node.queues.find_expired(queue, cutoff).await
-    }
-
-    async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {
-        self.node.queues.discard(queue, offsets).await
-    }
-
     async fn take_dead_letters(
         &self,
         queue: &QueueRef,
@@ -321,6 +295,29 @@ impl Engine for Redis {
 
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.node.leasing.settle_dead_letters(queue, tokens, forwarded).await
+    }
+
+    async fn seek(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
+        self.node.publishing.catch_up_for_seek(queue).await?;
+        self.node.seeking.seek(queue, target, filter, None).await
+    }
+
+    /// A seek itself reaches all of them.
+    async fn omitted_by_seek(&self, _: &QueueRef, _: u64, _: &Wanted<'_>, _: usize) -> Result<Vec<EncodedMessage>, EngineError> {
+        Ok(Vec::new())
+    }
+
+    async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
+        self.node.publishing.catch_up_for_seek(queue).await?;
+        self.node.seeking.seek(queue, SeekTarget::Time(cutoff.time_ms), filter, Some(cutoff)).await
+    }
+
+    async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
+        self.node.queues.find_expired(queue, cutoff).await
+    }
+
+    async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {
+        self.node.queues.discard(queue, offsets).await
     }
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
@@ -339,6 +336,10 @@ impl Engine for Redis {
         self.node.held_bytes(holders).await
     }
 
+    async fn largest_backlog(&self) -> Option<String> {
+        self.node.publishing.fullness.largest_backlog().await
+    }
+
     async fn peek(&self, request: PeekRequest, mut room: Room) -> Result<Fetched<Peek>, EngineError> {
         let peek = self.node.leasing.peek(request, &mut room).await?;
         Ok(room.finish(peek))
@@ -348,7 +349,7 @@ impl Engine for Redis {
         Capabilities { name: "Redis", multiple_nodes: true }
     }
 
-    fn guarantee(&self) -> Option<super::Guarantee> {
+    fn guarantee(&self) -> super::Guarantee {
         self.node.executor.shards.guarantee()
     }
 
@@ -356,25 +357,50 @@ impl Engine for Redis {
         self.node.executor.shards.check_persistence().is_err()
     }
 
+    fn health(&self) -> Health {
+        Health {
+            is_short_of_space: self.node.publishing.fullness.is_reported(),
+            stale_sentinels: self.node.executor.shards.stale_sentinels(),
+            ..Health::default()
+        }
+    }
+
     fn metrics(&self) -> Vec<Metric> {
         self.node.executor.shards.metrics().into_iter().chain([self.node.publishing.fullness.measure()]).collect()
     }
 
-    fn bulk(&self) -> Option<&dyn super::engine::bulk::Bulk> {
-        Some(self)
+    fn now_ms(&self) -> u64 {
+        self.node.executor.clock.now_ms()
     }
 
-    async fn largest_backlog(&self) -> Option<String> {
-        self.node.publishing.fullness.largest_backlog().await
+    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
+        self.node.executor.cleanup_ms().await
     }
 
-    fn redis_extras(&self) -> Option<&dyn RedisExtras> {
-        Some(self)
+    fn share_memory_with(&self, _: &Arc<Pools>) {}
+
+    fn set_leader(&self, _: bool) {}
+
+    fn outages(&self) -> &Outages {
+        &self.node.executor.outages
+    }
+
+    async fn ready(&self) -> Result<(), EngineError> {
+        futures::future::try_join(self.node.executor.learn_time(), self.node.catalog.check_format()).await?;
+        self.node.executor.shards.check_writable().await
     }
 
     async fn close(&self) {
         self.node.leasing.finish_withdrawals().await;
         self.node.executor.shards.close();
+    }
+
+    fn bulk(&self) -> &dyn Bulk {
+        self
+    }
+
+    fn redis_extras(&self) -> Option<&dyn RedisExtras> {
+        Some(self)
     }
 }
 

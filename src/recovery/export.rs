@@ -9,7 +9,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{
     Error, Summary,
     archive::Writer,
-    bulk,
     catalog::{Catalog, KINDS},
     item::Item,
 };
@@ -54,10 +53,10 @@ async fn write(broker: &dyn Engine, output: &mut Output) -> Result<(), Error> {
     output.send(header).await?;
     summary.data_id = data_id::read(broker).await?;
     let catalog = write_records(broker, output, &mut summary).await?;
-    summary.outbox_pending = bulk(broker)?.has_outbox_rows().await?;
+    summary.outbox_pending = broker.bulk().has_outbox_rows().await?;
     for group in catalog.in_export_order() {
         output.item(Item::Topic(group.scope.topic.incarnation)).await?;
-        let mut export = bulk(broker)?.export(group.scope.clone()).await?;
+        let mut export = broker.bulk().export(group.scope.clone()).await?;
         while let Some(batch) = export.next().await? {
             summary.messages += batch.messages.len() as u64;
             summary.corrupt += batch.corrupt;
@@ -65,7 +64,7 @@ async fn write(broker: &dyn Engine, output: &mut Output) -> Result<(), Error> {
             output.item(Item::Batch(batch)).await?;
         }
     }
-    summary.outbox_pending |= bulk(broker)?.has_outbox_rows().await?;
+    summary.outbox_pending |= broker.bulk().has_outbox_rows().await?;
     if summary.data_id.is_some() && data_id::read(broker).await? != summary.data_id {
         return Err(Error::Rejected("the broker lost its data during the backup".into()));
     }

@@ -9,7 +9,6 @@ use tokio::sync::mpsc;
 use super::{
     Error, Summary,
     archive::{Frame, Reader},
-    bulk,
     catalog::{Catalog, Group, KINDS},
     item::{Item, corrupt},
     target::Target,
@@ -60,7 +59,7 @@ pub(super) async fn copy(mut source: Source, target: &mut Target<'_>) -> Result<
     }
     while let Some(group) = source.topic().await? {
         let (topic, mut import, mut has_addressed) = (target.open(&group).await?, None, false);
-        let bulk = bulk(target.broker)?;
+        let bulk = target.broker.bulk();
         while let Some(batch) = source.batch().await? {
             target.check_claim().await?;
             has_addressed |= batch.messages.iter().any(|message| EncodedMessage::recipient_of(message.wire()).is_some());

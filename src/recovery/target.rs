@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::{
-    Error, bulk,
+    Error,
     catalog::{Catalog, Group, KINDS},
 };
 use crate::{
@@ -106,7 +106,7 @@ impl<'b> Target<'b> {
     /// Removes what an interrupted restore wrote, and the policies and keys that remain in an emptied broker.
     pub async fn clear(&self) -> Result<(), Error> {
         self.check_claim().await?;
-        bulk(self.broker)?.recover().await?;
+        self.broker.bulk().recover().await?;
         let mut catalog = Catalog::default();
         for kind in KINDS.into_iter().chain([Kind::Schema, Kind::Policy, Kind::System]) {
             let mut records = Pages::new(self.broker, kind, "");
@@ -137,7 +137,7 @@ impl<'b> Target<'b> {
             }
             deleted.push(scope);
         }
-        Ok(bulk(self.broker)?.reclaim(&deleted).await?)
+        Ok(self.broker.bulk().reclaim(&deleted).await?)
     }
 
     /// Writes a record that has no effect on messages.

@@ -1,7 +1,7 @@
-//! The broker's metrics with short labels and units, and those of them that need attention.
+//! The broker's metrics with short labels and units, and its conditions that need attention.
 
 use super::format;
-use crate::broker::{Metric, MetricValue};
+use crate::broker::{Health, Metric, MetricValue};
 
 enum Unit {
     Count,
@@ -40,10 +40,6 @@ const LABELS: &[(&str, &str, Unit)] = &[
     ("postgres_max_size_bytes", "Size limit", Unit::ByteLimit),
 ];
 
-/// Metrics that should be 0 and that the diagnosis does not cover, with a severity and what another value means.
-const ALERTS: &[(&str, &str, &str)] =
-    &[("throttled_subscriptions", "warning", "Some subscriptions get no new messages until earlier ones are acknowledged.")];
-
 fn value(measure: &Metric) -> Option<f64> {
     match measure.value {
         MetricValue::Counter(value) => Some(value as f64),
@@ -73,10 +69,10 @@ pub fn rows(metrics: &[Metric]) -> Vec<(&'static str, String)> {
     metrics.iter().filter_map(row).collect()
 }
 
-/// The severity and text of each alert that applies.
-pub fn alerts(metrics: &[Metric]) -> impl Iterator<Item = (&'static str, String)> {
-    let is_raised = |name: &str| metrics.iter().any(|measure| measure.name == name && value(measure) > Some(0.0));
-    ALERTS.iter().filter(move |(name, ..)| is_raised(name)).map(|(_, severity, text)| (*severity, (*text).to_owned()))
+/// The severity and text of each condition that the diagnosis does not cover.
+pub fn alerts(health: &Health) -> impl Iterator<Item = (&'static str, String)> + use<> {
+    let text = "Some subscriptions get no new messages until earlier ones are acknowledged.";
+    (health.throttled_subscriptions > 0).then(|| ("warning", text.to_owned())).into_iter()
 }
 
 #[cfg(test)]
@@ -98,9 +94,9 @@ mod tests {
             shown,
             ["Capacity: exhausted", "Total written: 2.0 KiB", "Corrupt records: 0", "Size limit: none", "Help: 5 B"]
         );
-        assert_eq!(alerts(&metrics).count(), 0);
+        assert_eq!(alerts(&Health { is_short_of_space: true, ..Health::default() }).count(), 0);
 
-        let throttled = [Metric { name: "throttled_subscriptions", about: "Help", value: MetricValue::Gauge(1.0) }];
-        assert_eq!(alerts(&throttled).collect::<Vec<_>>(), [("warning", ALERTS[0].2.to_owned())]);
+        let throttled = Health { throttled_subscriptions: 1, ..Health::default() };
+        assert_eq!(alerts(&throttled).map(|(severity, _)| severity).collect::<Vec<_>>(), ["warning"]);
     }
 }

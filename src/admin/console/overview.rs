@@ -61,7 +61,7 @@ struct Overview {
     uptime: String,
     memory: String,
     broker: &'static str,
-    guarantee: Option<Guarantee>,
+    guarantee: Guarantee,
     metrics: Vec<(&'static str, String)>,
     findings: Vec<NodeFinding>,
     /// The severity and text of each further problem of the broker or a node.
@@ -214,7 +214,7 @@ pub async fn page(context: Context) -> Result<Response, Failure> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |now| now.as_secs_f64());
     let metrics = connector.engine().metrics();
     let mut totals = totals.filter(|_| ready);
-    let mut alerts: Vec<_> = broker::alerts(&metrics).collect();
+    let mut alerts: Vec<_> = broker::alerts(&connector.engine().health()).collect();
     alerts.extend(totals.iter_mut().flat_map(|totals| std::mem::take(&mut totals.node_alerts)));
     let page = Overview {
         frame: context.frame("overview", "Overview"),

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::{
     admin::{Admin, access::Access},
     audit,
-    broker::MetricValue,
     connector::{
         Connector, ConnectorError,
         diagnosis::status::State,
@@ -123,9 +122,5 @@ pub(crate) async fn list_if_short(
 
 async fn is_broker_short(connector: &Connector) -> bool {
     let engine = connector.engine();
-    let is_full =
-        engine.metrics().iter().any(|measure| measure.name == "short_of_space" && measure.value == MetricValue::Gauge(1.0));
-    let Some(bulk) = engine.bulk().filter(|_| !is_full) else { return is_full };
-
-    bulk.used_percent().await.is_ok_and(|percent| percent >= WARNING_PERCENT)
+    engine.health().is_short_of_space || engine.bulk().used_percent().await.is_ok_and(|percent| percent >= WARNING_PERCENT)
 }

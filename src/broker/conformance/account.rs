@@ -235,7 +235,7 @@ impl Account {
 
     async fn seek<B: Engine>(&mut self, rig: &Rig<B>, target: SeekTarget) {
         let filter = self.kinds.filtered.then(|| -> Filter { Arc::new(|message| message.data() != REJECTED.as_bytes()) });
-        rig.broker.seek_filtered(&self.queue, target, filter).await.unwrap();
+        rig.broker.seek(&self.queue, target, filter).await.unwrap();
         self.leased_until.clear();
         self.attempts.clear();
         self.acked_late.clear();

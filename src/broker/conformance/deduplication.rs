@@ -99,7 +99,7 @@ pub async fn a_key_outlives_its_acknowledged_or_purged_message(rigs: Rigs) {
     assert_eq!(drain_texts(&rig, &queue).await, ["acked"]);
     once(&rig, &[("purged", Some(2))]).await;
     rig.pass(10);
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
     assert_eq!(once(&rig, &numbered([1, 2])).await.duplicates, [0, 1]);
     assert_eq!(drain(&rig, &queue).await, []);
 }
@@ -186,7 +186,7 @@ pub async fn topic_retention_keeps_one_copy(rigs: Rigs) {
     once(&rig, &[("a", Some(1))]).await;
     once(&rig, &[("a again", Some(1)), ("b", Some(2))]).await;
     let queue = rig.queue(1, |_| {}).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(drain_texts(&rig, &queue).await, ["a", "b"]);
 }
 

@@ -194,10 +194,10 @@ pub async fn deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_o
     defer(&rig, &queue, &rig.pull(&queue, 10).await, HOUR_MS).await;
     rig.snapshot(9, &queue).await;
     rig.pass(1);
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
     assert_eq!(state(&rig, &queue).await, (0, 0, None));
 
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
     defer(&rig, &queue, &rig.pull(&queue, 10).await, 3 * HOUR_MS).await;
     assert_eq!(state(&rig, &queue).await, (2, 2, None));
     rig.pass(2 * HOUR_MS);
@@ -356,7 +356,7 @@ pub async fn expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is(rigs: 
         let spared = ["+acked", "+failed", "+leased", "+next", "+unread", "+woken", "later"];
         rig.pass(20_000);
         assert_eq!(drain(&rig, &queue).await, spared[1..]);
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(drain(&rig, &queue).await, spared);
     }
 }

@@ -51,7 +51,7 @@ pub async fn lost_tokens_still_do_nothing<B: Engine>(rig: &Rig<B>, queues: &[Que
 /// The seek must be the first call after the store has returned.
 pub async fn lost_tokens_do_not_undo_a_seek<B: Engine>(rig: &Rig<B>, queues: &[QueueRef; 2], lost: &[Vec<Leased>; 2]) {
     for (queue, lost) in queues.iter().zip(lost) {
-        rig.broker.seek_filtered(queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(rig.texts(queue, 3).await, ["copied"]);
 
         rig.ack(queue, lost).await;
@@ -74,6 +74,6 @@ pub async fn deliver_across_a_boundary<B: Engine>(rig: &Rig<B>, queue: &QueueRef
 
     rig.ack(queue, &leased).await;
     assert_eq!(rig.broker.stats(queue).await.unwrap().undelivered_messages, 0);
-    rig.broker.seek_filtered(queue, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(queue, SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(rig.broker.stats(queue).await.unwrap().undelivered_messages, 4);
 }

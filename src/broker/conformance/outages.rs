@@ -39,7 +39,7 @@ impl History {
 
     fn begin_doubt<B: Engine + ?Sized>(&mut self, rig: &Rig<B>) {
         (self.service.served_ms, self.service.certain_until_ms) = (rig.now_ms(), rig.now_ms());
-        rig.broker.outages().unwrap().set(self.service.clone());
+        rig.broker.outages().set(self.service.clone());
     }
 
     fn end_outage<B: Engine + ?Sized>(&mut self, rig: &Rig<B>) {
@@ -49,7 +49,7 @@ impl History {
 
     fn end_doubt<B: Engine + ?Sized>(&mut self, rig: &Rig<B>) {
         self.service.certain_until_ms = u64::MAX;
-        rig.broker.outages().unwrap().set(self.service.clone());
+        rig.broker.outages().set(self.service.clone());
     }
 }
 
@@ -136,7 +136,7 @@ pub async fn acks_extensions_nacks_and_seeks_work_during_the_grace(rigs: Rigs) {
         assert_eq!(rig.modify(&queue, &leased[2..3], 0).await, [Outcome::Done]);
         assert_eq!(take(&rig, &queue).await, ["nacked"]);
 
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(take(&rig, &queue).await, ["extended", "sought"]);
     }
 }

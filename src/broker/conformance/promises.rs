@@ -505,7 +505,7 @@ pub async fn keys_stay_with_their_sessions_after_a_seek(rigs: Rigs) {
     let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     let (one, other) = (rig.session(&queue), rig.session(&queue));
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
     rig.publish_keyed(&[("k1", "k"), ("k2", "k")]).await;
     assert_eq!(rig.lease(&queue, &one, 1).await.len(), 1);
     assert!(rig.lease(&queue, &other, 10).await.is_empty());
@@ -534,7 +534,7 @@ pub async fn filtered_messages_are_not_backlog(rigs: Rigs) {
     let leased = rig.pull(&queue, 5).await;
     assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), ["yes"]);
     rig.ack(&queue, &leased).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["yes"]);
 }
 
@@ -550,7 +550,7 @@ pub async fn a_seek_back_replays_what_is_retained_and_voids_old_leases(rigs: Rig
         let leased = rig.pull(queue, 2).await;
         rig.ack(queue, &leased).await;
         let open = rig.pull(queue, 1).await;
-        rig.broker.seek_filtered(queue, SeekTarget::Time(at), None).await.unwrap();
+        rig.broker.seek(queue, SeekTarget::Time(at), None).await.unwrap();
         rig.ack(queue, &open).await;
     }
     assert_eq!(rig.texts(&kept, 5).await, ["b", "c"]);
@@ -564,7 +564,7 @@ pub async fn retention_that_begins_later_brings_nothing_back_from_before(rigs: R
     let leased = rig.pull(&queue, 2).await;
     rig.ack(&queue, &leased[..1]).await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
     let again = rig.pull(&queue, 5).await;
     assert_eq!(again.iter().map(text).collect::<Vec<_>>(), ["open"]);
     rig.ack(&queue, &again).await;
@@ -572,9 +572,9 @@ pub async fn retention_that_begins_later_brings_nothing_back_from_before(rigs: R
     rig.retain_by_topic(600_000).await;
     rig.publish(&["later"]).await;
     let new = rig.queue(2, |_| {}).await;
-    rig.broker.seek_filtered(&new, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&new, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.texts(&new, 5).await, ["later"]);
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["open", "later"]);
 }
 
@@ -583,7 +583,7 @@ pub async fn a_seek_to_the_future_purges_only_what_is_retained_at_that_moment(ri
         let mut rig = rigs.start().await;
         let queue = rig.queue(1, |c| c.retain_acked = retain_acked).await;
         rig.publish(&["old"]).await;
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS + 5000), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(START_MS + 5000), None).await.unwrap();
         rig.publish(&["early"]).await;
         rig.pass(5000);
         rig.publish(&["late"]).await;
@@ -632,11 +632,11 @@ pub async fn a_snapshot_brings_back_exactly_what_was_unacked_and_came_later(rigs
     let later = rig.pull(&queue, 5000).await;
     assert_eq!(later.len(), 3000);
     rig.ack(&queue, &later).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(77), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(77), None).await.unwrap();
     let back = rig.texts(&queue, 5000).await;
     assert_eq!(back[..2], ["a", "c"]);
     assert_eq!(back[2..], texts);
-    assert_eq!(rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(78), None).await, Err(EngineError::Gone));
+    assert_eq!(rig.broker.seek(&queue, SeekTarget::Snapshot(78), None).await, Err(EngineError::Gone));
 }
 
 /// A queue that takes every other message, and one that takes all.
@@ -659,11 +659,11 @@ pub async fn a_seek_to_anothers_snapshot_brings_what_the_filter_lets_pass_and_on
         let (some, all) = every_other(&mut rig, |c| c.retain_acked = retain).await;
         rig.snapshot(9, &all).await;
         for _ in 0..3 {
-            rig.broker.seek_filtered(&some, SeekTarget::Snapshot(9), even()).await.unwrap();
+            rig.broker.seek(&some, SeekTarget::Snapshot(9), even()).await.unwrap();
             assert_eq!(rig.broker.stats(&some).await.unwrap().undelivered_messages, 3);
         }
         assert_eq!(drain(&rig, &some).await, ["0", "2", "4"]);
-        rig.broker.seek_filtered(&some, SeekTarget::Time(0), even()).await.unwrap();
+        rig.broker.seek(&some, SeekTarget::Time(0), even()).await.unwrap();
         assert_eq!(drain(&rig, &some).await.len(), if retain { 3 } else { 0 });
     }
 }
@@ -673,7 +673,7 @@ pub async fn what_a_filter_drops_stays_away_however_often_the_topic_is_sought(ri
     rig.publish(&["0", "1", "2", "3"]).await;
     let queue = rig.queue(1, |_| {}).await;
     for _ in 0..3 {
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), even()).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), even()).await.unwrap();
         assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 2);
     }
     assert_eq!(drain(&rig, &queue).await, ["0", "2"]);
@@ -689,7 +689,7 @@ pub async fn a_topic_retains_what_comes_after_its_retention_begins(rigs: Rigs) {
     rig.retain_by_topic(600_000).await;
     rig.publish(&["after"]).await;
     let new = rig.queue(2, |_| {}).await;
-    rig.broker.seek_filtered(&new, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&new, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(drain(&rig, &new).await, ["after"]);
 }
 
@@ -701,8 +701,8 @@ pub async fn seeks_at_once_take_turns(rigs: Rigs) {
     }
     rig.snapshot(9, &queue).await;
     for _ in 0..5 {
-        let seeks = [SeekTarget::Time(0), SeekTarget::Snapshot(9), SeekTarget::Time(0)]
-            .map(|to| rig.broker.seek_filtered(&queue, to, None));
+        let seeks =
+            [SeekTarget::Time(0), SeekTarget::Snapshot(9), SeekTarget::Time(0)].map(|to| rig.broker.seek(&queue, to, None));
         futures::future::try_join_all(seeks).await.unwrap();
         assert_eq!(drain(&rig, &queue).await.len(), 100);
     }
@@ -714,7 +714,7 @@ pub async fn a_seek_to_anothers_snapshot_keeps_the_order_of_keys(rigs: Rigs) {
     rig.publish_keyed(&["0", "1", "2", "3", "4", "5"].map(|text| (text, "k"))).await;
     rig.snapshot(9, &plain).await;
     drain(&rig, &ordered).await;
-    rig.broker.seek_filtered(&ordered, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&ordered, SeekTarget::Snapshot(9), None).await.unwrap();
     let leased = rig.pull(&ordered, 3).await;
     rig.modify(&ordered, &leased, 0).await;
     assert_eq!(drain(&rig, &ordered).await, ["0", "1", "2", "3", "4", "5"]);
@@ -728,8 +728,8 @@ pub async fn what_comes_back_by_the_topics_retention_comes_once(rigs: Rigs) {
     rig.ack(&queue, &leased).await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     for _ in 0..2 {
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(drain(&rig, &queue).await, ["a", "b", "c", "d"]);
     }
 }
@@ -747,7 +747,7 @@ pub async fn what_is_acknowledged_once_retention_is_on_again_is_retained(rigs: R
     rig.pass(1000);
     rig.broker.stats(&queue).await.unwrap();
     for _ in 0..2 {
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(drain(&rig, &queue).await, ["on"]);
     }
 }
@@ -793,11 +793,11 @@ pub async fn snapshots_miss_nothing(rig: &mut Rig, text: &str) {
         let (first, second) = (2 * round, 2 * round + 1);
         let ((), mut sent) = publish_during(rig, &format!("{text} 1"), rig.snapshot(first, &queue)).await;
         assert!(drain(rig, &queue).await == sent);
-        rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(first), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Snapshot(first), None).await.unwrap();
         // And what becomes of those that are on their way when it is sought.
         let seek = async {
             rig.snapshot(second, &queue).await;
-            rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(second), None).await.unwrap();
+            rig.broker.seek(&queue, SeekTarget::Snapshot(second), None).await.unwrap();
         };
         sent.extend(publish_during(rig, &format!("{text} 2"), seek).await.1);
         let back = drain(rig, &queue).await;
@@ -819,14 +819,14 @@ pub async fn deleting_a_snapshot_leaves_the_others_and_the_retained_messages_who
         rig.delete_snapshot(3).await;
         rig.delete_snapshot(1).await;
 
-        rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(4), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Snapshot(4), None).await.unwrap();
         assert_eq!(rig.texts(&queue, 10).await, ["3", "4"]);
-        rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(2), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Snapshot(2), None).await.unwrap();
         assert_eq!(rig.texts(&queue, 10).await, ["1", "2", "3", "4"]);
 
         if retention_ms.is_some() {
             let other = rig.queue(2, |_| {}).await;
-            rig.broker.seek_filtered(&other, SeekTarget::Time(0), None).await.unwrap();
+            rig.broker.seek(&other, SeekTarget::Time(0), None).await.unwrap();
             assert_eq!(rig.texts(&other, 10).await, ["0", "1", "2", "3", "4"]);
         }
     }
@@ -842,7 +842,7 @@ pub async fn a_seek_to_the_future_takes_effect_at_one_point_among_concurrent_pub
         let queue = rig.queue(n, |_| {}).await;
         rig.publish(&["before"]).await;
         let (sought, during) =
-            publish_during(&rig, "during", rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS + 5000), None)).await;
+            publish_during(&rig, "during", rig.broker.seek(&queue, SeekTarget::Time(START_MS + 5000), None)).await;
         sought.unwrap();
         rig.publish(&["after"]).await;
         let mut delivered = drain(&rig, &queue).await;
@@ -856,7 +856,7 @@ pub async fn topic_retention_lets_a_new_queue_look_back(rigs: Rigs) {
     rig.publish(&["a", "b"]).await;
     let queue = rig.queue(1, |_| {}).await;
     assert!(rig.pull(&queue, 5).await.is_empty());
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(START_MS), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["a", "b"]);
 }
 
@@ -921,7 +921,7 @@ pub async fn transferred_leases_count_against_the_clients_next_session_until_the
     rig.pass(10_050);
     assert_eq!(rig.broker.stats(&queue).await.unwrap().outstanding_messages, 1);
     assert_eq!(third.outstanding_messages(), 1);
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.broker.stats(&queue).await.unwrap().outstanding_messages, 0);
     assert_eq!((third.outstanding_messages(), third.outstanding_bytes()), (0, 0));
 }
@@ -1083,10 +1083,10 @@ pub async fn purged_messages_that_are_retained_return_with_an_earlier_seek(rigs:
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     let begun = rig.now_ms();
     rig.publish(&["purged"]).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(begun + 5_000), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(begun + 5_000), None).await.unwrap();
     rig.publish(&["after"]).await;
     assert_eq!(rig.texts(&queue, 5).await, ["after"]);
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(begun), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(begun), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["purged", "after"]);
 }
 
@@ -1147,7 +1147,7 @@ pub async fn a_deleted_topic_is_reopened_under_its_queues(rigs: Rigs) {
     assert_eq!(rest.iter().map(text).collect::<Vec<_>>(), ["waiting", "first", "second"]);
     rig.ack(&kept, &rest).await;
 
-    rig.broker.seek_filtered(&kept, SeekTarget::Snapshot(1), None).await.unwrap();
+    rig.broker.seek(&kept, SeekTarget::Snapshot(1), None).await.unwrap();
     assert_eq!(rig.texts(&kept, 10).await, ["leased", "waiting", "first", "second"]);
 }
 
@@ -1207,14 +1207,14 @@ pub async fn what_was_acknowledged_does_not_come_back_once_it_is_retained_no_lon
     assert_eq!(leased.len(), 1103);
     let (kept, rest): (Vec<_>, Vec<_>) = leased.into_iter().partition(|l| ["b", "m500", "m1099"].contains(&text(l).as_str()));
     rig.ack(&queue, &rest).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(1), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(1), None).await.unwrap();
     let leased = rig.pull(&queue, 2000).await;
     assert_eq!(leased.len(), 1103);
     let rest: Vec<_> = leased.into_iter().filter(|l| !kept.iter().any(|k| text(k) == text(l))).collect();
     rig.ack(&queue, &rest).await;
 
     rig.queue(1, |c| c.retain_acked = false).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(1), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(1), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 2000).await, ["b", "m500", "m1099"]);
 }
 

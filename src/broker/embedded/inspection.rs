@@ -2,7 +2,7 @@
 
 use super::Shared;
 use crate::broker::{
-    EngineError, Metric, MetricValue, PeekRequest, QueueRef, QueueStats,
+    EngineError, Health, Metric, MetricValue, PeekRequest, QueueRef, QueueStats,
     queue::{Effects, Need, Queue, Seen},
 };
 
@@ -47,15 +47,23 @@ impl Shared {
     }
 }
 
+pub(super) fn health(shared: &Shared) -> Health {
+    let throttled = shared.state.lock().queues.values().filter(|slot| slot.queue.is_memory_limited()).count();
+    Health {
+        is_short_of_space: shared.log.short_of_space(),
+        corrupt_records: shared.log.volume().corrupt_records(),
+        throttled_subscriptions: throttled as u64,
+        syncs: shared.log.syncs(),
+        ..Health::default()
+    }
+}
+
 pub(super) fn metrics(shared: &Shared) -> Vec<Metric> {
     let log = &shared.log;
-    let (backlog, delivery, limited) = {
+    let Health { is_short_of_space, corrupt_records, throttled_subscriptions: limited, syncs, .. } = health(shared);
+    let (backlog, delivery) = {
         let state = shared.state.lock();
-        (
-            state.limits.backlog,
-            state.limits.delivery + state.limits.sleeping,
-            state.queues.values().filter(|slot| slot.queue.is_memory_limited()).count(),
-        )
+        (state.limits.backlog, state.limits.delivery + state.limits.sleeping)
     };
     let (usage, keys) = (log.usage(), shared.state.lock().keys.count() * super::keys::KEY_BYTES);
     let gauge = |name, about, value: f64| Metric { name, about, value: MetricValue::Gauge(value) };
@@ -63,7 +71,7 @@ pub(super) fn metrics(shared: &Shared) -> Vec<Metric> {
         gauge("log_bytes", "Disk space used by the log, including preallocated segments", usage.bytes as f64),
         gauge("log_segments", "Segments of the log that hold records", usage.segments as f64),
         gauge("log_pending_bytes", "Bytes appended to the log and not yet written", usage.pending_bytes as f64),
-        gauge("short_of_space", "1 if there is no disk space for another segment", f64::from(u8::from(log.short_of_space()))),
+        gauge("short_of_space", "1 if there is no disk space for another segment", f64::from(u8::from(is_short_of_space))),
         gauge("backlog_memory_bytes", "Estimated memory of the backlog's index, excluding its cache", backlog as f64),
         gauge("delivery_memory_bytes", "Estimated memory of leases, redeliveries and ordering keys", delivery as f64),
         gauge("deduplication_memory_bytes", "Estimated memory of the keys that detect duplicate publishes", keys as f64),
@@ -71,10 +79,10 @@ pub(super) fn metrics(shared: &Shared) -> Vec<Metric> {
     ];
     let about = "Bytes appended since the log was created";
     metrics.push(Metric { name: "log_appended_bytes_total", about, value: MetricValue::Counter(log.position()) });
-    let (about, value) = ("Corrupt records and files found in the data directory", log.volume().corrupt_records());
+    let (about, value) = ("Corrupt records and files found in the data directory", corrupt_records);
     metrics.push(Metric { name: "corrupt_records_total", about, value: MetricValue::Counter(value) });
     metrics.extend(log.free_bytes().map(|bytes| gauge("free_bytes", "Free space on the file system", bytes as f64)));
-    metrics.extend(log.syncs().map(|view| Metric {
+    metrics.extend(syncs.map(|view| Metric {
         name: "sync_duration_seconds",
         about: "Duration of log syncs",
         value: MetricValue::Histogram(view),

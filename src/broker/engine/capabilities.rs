@@ -1,5 +1,7 @@
 //! What an engine reports about itself, so that the layers above need not know which one it is.
 
+use crate::model::meter::HistogramView;
+
 /// Fixed properties of an engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Capabilities {
@@ -8,6 +10,20 @@ pub struct Capabilities {
     /// Other nodes may use the same store. A record can then change before this node receives the event, push delivery must be
     /// divided among the nodes, and the engine itself stores that an idle stream is using a subscription.
     pub multiple_nodes: bool,
+}
+
+/// What may need an operator's attention. An engine leaves the conditions that it cannot have at their defaults.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Health {
+    /// Publishes are rejected for lack of space, or soon will be.
+    pub is_short_of_space: bool,
+    pub corrupt_records: u64,
+    /// Unreachable Sentinels that the others still count towards a majority.
+    pub stale_sentinels: u64,
+    /// Subscriptions that get no new messages until earlier ones are acknowledged.
+    pub throttled_subscriptions: u64,
+    /// The durations of this node's own syncs to disk.
+    pub syncs: Option<HistogramView>,
 }
 
 /// The durability in effect: what holds a write by the time it is confirmed.

@@ -41,10 +41,6 @@ impl Holders {
             || self.queues.iter().any(|queue| queue.retains_acked)
     }
 
-    pub fn backlog_bytes(&self) -> u64 {
-        self.queues.iter().map(|queue| queue.backlog_bytes).sum()
-    }
-
     /// An estimate for engines that do not know the exact set. `history` is what retention and snapshots keep. Each queue's span is
     /// all that it has received since the oldest message that it needs.
     ///

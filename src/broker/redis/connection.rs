@@ -84,6 +84,8 @@ pub struct Shards {
     sentinel_epoch: AtomicU64,
     sentinel_membership: Mutex<Membership>,
     sentinel_warnings: Throttle,
+    /// Stands in while no primary has been examined, as when a failover has replaced them all.
+    last_guarantee: Mutex<Guarantee>,
     /// Wakes the one task that asks the Cluster or the Sentinels for the current primaries.
     topology_stale: Arc<Notify>,
     happened: mpsc::UnboundedSender<Happened>,
@@ -103,6 +105,7 @@ impl Shards {
             sentinel_epoch: AtomicU64::new(0),
             sentinel_membership: Mutex::default(),
             sentinel_warnings: Throttle::default(),
+            last_guarantee: Mutex::default(),
             topology_stale: Arc::default(),
             happened,
             stop: CancellationToken::new(),
@@ -290,12 +293,22 @@ impl Shards {
     }
 
     /// The weakest guarantee among the primaries, as last observed.
-    pub fn guarantee(&self) -> Option<Guarantee> {
+    pub fn guarantee(&self) -> Guarantee {
         let of_link = |link: &Arc<Link>| {
             let status: Status = link.status.lock().clone()?;
             Some(status.guarantee(&self.address, self.durability, link.replicas.expected()))
         };
-        self.links.lock().values().filter_map(of_link).reduce(Guarantee::weakest)
+        let current = self.links.lock().values().filter_map(of_link).reduce(Guarantee::weakest);
+
+        let mut last = self.last_guarantee.lock();
+        if let Some(current) = current {
+            *last = current;
+        }
+        last.clone()
+    }
+
+    pub fn stale_sentinels(&self) -> u64 {
+        self.sentinel_membership.lock().stale as u64
     }
 
     /// What the connections of this node are and did, for operators.
@@ -303,7 +316,7 @@ impl Shards {
         let open: usize = self.connected().iter().map(|(link, _)| 1 + usize::from(link.replicas.is_connected())).sum();
         let counter = |counter: &AtomicU64| MetricValue::Counter(counter.load(Ordering::Relaxed));
         let (took, failed) = (MetricValue::Histogram(self.traffic.took.view()), counter(&self.traffic.failed));
-        let stale = MetricValue::Gauge(self.sentinel_membership.lock().stale as f64);
+        let stale = MetricValue::Gauge(self.stale_sentinels() as f64);
         [
             ("connections", "Open connections to Redis", MetricValue::Gauge(open as f64)),
             ("connects_total", "Connections opened to Redis, including the initial ones", counter(&self.traffic.connects)),

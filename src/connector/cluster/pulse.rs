@@ -81,7 +81,7 @@ pub(crate) struct Pulse {
 impl Pulse {
     /// Reads the earlier outages. The node is in doubt until it [starts](Self::start).
     pub async fn read(broker: Arc<dyn Engine>, max_life_ms: u64) -> Result<Self, ConnectorError> {
-        let stored = Stored { served_ms: broker.outages().map_or(0, |outages| outages.recovered_ms), ..Stored::default() };
+        let stored = Stored { served_ms: broker.outages().recovered_ms, ..Stored::default() };
         let is_shared = broker.capabilities().multiple_nodes;
         let mut pulse = Self { broker, is_shared, max_life_ms, stored, version: ABSENT, stage: Stage::Interrupted };
 
@@ -214,11 +214,10 @@ impl Pulse {
     }
 
     fn tell_engine(&self) {
-        let Some(engine) = self.broker.outages() else { return };
         let Stored { served_ms, ref outages, .. } = self.stored;
 
         let has_grace = outages.last().is_some_and(|last| last.grace_end_ms() > served_ms);
-        engine.set(Service {
+        self.broker.outages().set(Service {
             served_ms,
             certain_until_ms: if self.stage == Stage::Steady { served_ms + GAP_MS } else { 0 },
             outages: if has_grace { outages.clone() } else { Vec::new() },

@@ -199,7 +199,7 @@ impl Delivery {
 
     /// Whether the broker is known to be too full for a batch of a backlog's dead letters.
     async fn lacks_space(&self, topic: &TopicRef, stats: &QueueStats) -> bool {
-        let Some(bulk) = self.broker.bulk() else { return false };
+        let bulk = self.broker.bulk();
         let messages = stats.dead_letters.min(BATCH as u64);
         let bytes = messages * stats.backlog_bytes.div_ceil(stats.undelivered_messages.max(1));
 

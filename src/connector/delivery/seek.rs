@@ -178,7 +178,7 @@ impl Delivery {
             return self.seek_delayed(entry, target, filter, operation).await;
         }
 
-        let outcome = self.broker.seek_filtered(&entry.queue, target, filter).await;
+        let outcome = self.broker.seek(&entry.queue, target, filter).await;
         self.conclude_seek(entry, target, outcome).await
     }
 
@@ -242,7 +242,7 @@ impl Delivery {
         let recording = self.tasks.spawn(self.clone().record_when_ended(name.clone(), seek, reported));
         let outcome = match cutoff {
             Some(cutoff) => self.broker.replay(&entry.queue, cutoff, filter).await,
-            None => self.broker.seek_filtered(&entry.queue, target, filter).await,
+            None => self.broker.seek(&entry.queue, target, filter).await,
         };
         let _ = report.send(outcome.is_ok());
         self.conclude_seek(entry, target, outcome).await?;

@@ -251,7 +251,7 @@ impl Site {
         let filter: crate::broker::Filter = Arc::new(move |message| entry.accepts(message, 0));
         match node.delivery.begin_seek(&self.name(), operation).await.unwrap().cutoff {
             Some(cutoff) => node.engine().replay(&queue, cutoff, Some(filter)).await.unwrap(),
-            None => node.engine().seek_filtered(&queue, target, Some(filter)).await.unwrap(),
+            None => node.engine().seek(&queue, target, Some(filter)).await.unwrap(),
         }
         true
     }

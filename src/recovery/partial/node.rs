@@ -63,10 +63,12 @@ pub(crate) async fn lack_of_space(
     connector: &Connector,
     loads: Vec<(TopicName, Load)>,
 ) -> Result<Option<String>, ConnectorError> {
-    let Some(bulk) = connector.resources.broker.bulk().filter(|_| !loads.is_empty()) else { return Ok(None) };
+    if loads.is_empty() {
+        return Ok(None);
+    }
     let loads: Vec<_> = loads.into_iter().map(|(topic, load)| (topic_ref(&topic, 0), load)).collect();
 
-    match bulk.check_space(&loads).await {
+    match connector.engine().bulk().check_space(&loads).await {
         Ok(()) => Ok(None),
         Err(EngineError::Full(cause)) => Ok(Some(format!("The broker lacks space: {cause}. Add or free space, or select less."))),
         Err(error) => Err(error.into()),

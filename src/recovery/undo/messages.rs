@@ -34,8 +34,8 @@ pub(crate) struct Count {
 
 /// Whether a change of a subscription has a snapshot, and the broker has not lost it.
 pub(super) async fn are_kept(connector: &Connector, change: &RecordedChange) -> Result<bool, ConnectorError> {
-    let (Some(bulk), Some(messages)) = (connector.engine().bulk(), change.messages()) else { return Ok(false) };
-    Ok(messages == 0 || bulk.has_snapshot(&change.topic(), change.id()).await?)
+    let Some(messages) = change.messages() else { return Ok(false) };
+    Ok(messages == 0 || connector.engine().bulk().has_snapshot(&change.topic(), change.id()).await?)
 }
 
 /// Selects the messages of one step. Its snapshot has more than the change removed: later messages, and some that the subscription
@@ -137,7 +137,7 @@ fn select(selectors: &mut [Selector<'_>], batch: &Batch) -> Result<Selection, Co
 }
 
 async fn export(connector: &Connector, group: &[Selector<'_>]) -> Result<Box<dyn Export>, ConnectorError> {
-    let bulk = connector.engine().bulk().ok_or_else(|| ConnectorError::Internal("the broker cannot export a snapshot".into()))?;
+    let bulk = connector.engine().bulk();
     let snapshots = group.iter().map(|selector| selector.record.change.id()).collect();
     Ok(bulk.export(Scope { topic: group[0].record.change.topic(), queues: Vec::new(), snapshots, includes_log: false }).await?)
 }

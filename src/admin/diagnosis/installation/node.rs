@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::{
     admin::{Admin, metrics::process},
-    broker::{Metric, MetricValue},
     connector::{
         Connector,
         diagnosis::{
@@ -50,24 +49,13 @@ pub(super) fn broker_full(evidence: String) -> NodeFinding {
     NodeFinding::new(causes::BROKER_FULL, State::Error, summary, vec![evidence]).affecting_clients()
 }
 
-/// The value of a counter or a gauge of the engine, unless it is 0.
-fn raised(metrics: &[Metric], name: &str) -> Option<u64> {
-    let value = match metrics.iter().find(|measure| measure.name == name)?.value {
-        MetricValue::Counter(value) => value,
-        MetricValue::Gauge(value) => value as u64,
-        MetricValue::Histogram(_) => 0,
-    };
-    (value > 0).then_some(value)
-}
-
 fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
     let engine = connector.engine();
-    let metrics = engine.metrics();
+    let health = engine.health();
 
-    let full =
-        raised(&metrics, "short_of_space").map(|_| broker_full(format!("the {} broker is full", engine.capabilities().name)));
-    let corrupt = raised(&metrics, "corrupt_records_total").map(|records| count(records, "corrupt record"));
-    let stale = raised(&metrics, "stale_sentinels").map(|sentinels| count(sentinels, "unreachable Sentinel"));
+    let full = health.is_short_of_space.then(|| broker_full(format!("the {} broker is full", engine.capabilities().name)));
+    let corrupt = (health.corrupt_records > 0).then(|| count(health.corrupt_records, "corrupt record"));
+    let stale = (health.stale_sentinels > 0).then(|| count(health.stale_sentinels, "unreachable Sentinel"));
     // An emulator is not meant to keep anything.
     let risks = if connector.config().emulator { Default::default() } else { connector.resources.durability_risks() };
     let risk_severity = if connector.resources.has_durability_objection() { State::Error } else { State::Warning };

@@ -61,7 +61,7 @@ pub(super) async fn check(admin: &Admin, wait: Duration) -> Option<NodeFinding> 
 async fn ready_with_space(engine: &dyn Engine) -> Result<(), EngineError> {
     engine.ready().await?;
 
-    let Some(bulk) = engine.bulk() else { return Ok(()) };
+    let bulk = engine.bulk();
     match bulk.used_percent().await {
         Ok(percent @ 100..) => Err(EngineError::Full(format!("the broker uses {percent}% of its capacity"))),
         _ => Ok(()),

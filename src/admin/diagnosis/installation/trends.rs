@@ -12,7 +12,6 @@ use std::{
 use super::node::finding;
 use crate::{
     admin::Admin,
-    broker::MetricValue,
     connector::diagnosis::{causes, installation::NodeFinding, status::State},
     model::{meter::BOUNDS_MICROS, text::count},
     telemetry::requests::CODES,
@@ -61,9 +60,7 @@ impl Counters {
             }
         }
 
-        let metrics = admin.connector().map(|connector| connector.engine().metrics()).unwrap_or_default();
-        let syncs = metrics.iter().find(|measure| measure.name == "sync_duration_seconds");
-        if let Some(MetricValue::Histogram(view)) = syncs.map(|measure| &measure.value) {
+        if let Some(view) = admin.connector().and_then(|connector| connector.engine().health().syncs) {
             for (bucket, events) in view.buckets.iter().enumerate() {
                 counters.syncs.add(*events, BOUNDS_MICROS.get(bucket).is_none_or(|bound| *bound > SLOW_SYNC_MICROS));
             }

@@ -148,13 +148,13 @@ async fn a_seek_survives_a_restart_after_an_empty_topic_saw_the_clock_go_back() 
     let mut rig = Rig::on_disk(directory.path()).await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["a"]).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.now_ms() + 1), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(rig.now_ms() + 1), None).await.unwrap();
     rig.set_back(HOUR_MS).await;
     let rig = rig.restart(directory.path());
     rig.broker.shared.state.lock().reclaim(rig.now_ms());
     rig.publish(&["b"]).await;
     let published_ms = Rig::times(&rig.pull(&queue, 1).await)[0];
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(published_ms + 1), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(published_ms + 1), None).await.unwrap();
     assert!(rig.restart(directory.path()).pull(&queue, 1).await.is_empty());
 }
 

@@ -167,7 +167,7 @@ async fn nacks_and_updates_never_exhaust_the_reserve() {
             break;
         }
     }
-    rig.broker.seek_filtered(&first, SeekTarget::Time(u64::MAX), None).await.unwrap();
+    rig.broker.seek(&first, SeekTarget::Time(u64::MAX), None).await.unwrap();
     assert!(rig.drain_numbers(&second).await.into_iter().eq(0..count));
     rig.maintain(5);
     assert!(rig.fill(&second, 1).await > count * 2 / 3);
@@ -182,7 +182,7 @@ async fn interleaved_data_becomes_free_space_however_it_ends() {
         disk.fill();
         match way {
             "acknowledged" => assert_eq!(rig.drain_numbers(&first).await.len() as u64, count),
-            "purged" => rig.broker.seek_filtered(&first, SeekTarget::Time(u64::MAX), None).await.unwrap(),
+            "purged" => rig.broker.seek(&first, SeekTarget::Time(u64::MAX), None).await.unwrap(),
             "deleted" => rig.end(Effect::CloseQueue(first)).await,
             _ => rig.pass(RETENTION_MS),
         }
@@ -260,7 +260,7 @@ async fn a_checkpoint_gives_up_its_second_copy_until_it_has_freed_space() {
 
     rig.fill(&second, 1).await;
     rig.end(Effect::CloseQueue(first)).await;
-    rig.broker.seek_filtered(&second, SeekTarget::Time(u64::MAX), None).await.unwrap();
+    rig.broker.seek(&second, SeekTarget::Time(u64::MAX), None).await.unwrap();
     std::fs::write(disk.0.path().join("reserve.checkpoint"), "").unwrap();
     disk.fill();
 

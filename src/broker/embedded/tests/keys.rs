@@ -45,7 +45,7 @@ async fn keys_survive_restarts_checkpoints_compaction_and_repair() {
     assert_eq!(publish(&rig, 0..3000).await, expected);
 
     rig.pass(10);
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
     rig.checkpoint_with_pages_logged();
     let before = logged(&rig);
     assert!(checkpoint_of(directory.path()).body.len() < 12_000, "only the last page is in the checkpoint");

@@ -92,7 +92,7 @@ async fn random_run(seed: u64) {
             8 => rig.pass(rng.random_range(0..RETENTION_MS * 2 / 3)),
             9 => {
                 let time_ms = published.values().nth(rng.random_range(0..=published.len() / 2)).copied().unwrap_or(0);
-                rig.broker.seek_filtered(&queue, SeekTarget::Time(time_ms), None).await.unwrap();
+                rig.broker.seek(&queue, SeekTarget::Time(time_ms), None).await.unwrap();
                 let reached = published.iter().filter(|(n, at)| **at >= time_ms && (retain_acked || unacked.contains(*n)));
                 (unacked, held) = (reached.map(|(n, _)| *n).collect(), Vec::new());
             }
@@ -101,11 +101,11 @@ async fn random_run(seed: u64) {
                 snapshot = Some(unacked.clone());
             }
             10 if snapshot.is_some() => {
-                rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), multiples_of(every)).await.unwrap();
+                rig.broker.seek(&queue, SeekTarget::Snapshot(9), multiples_of(every)).await.unwrap();
                 (unacked, held) = (snapshot.clone().unwrap(), Vec::new());
             }
             10 | 11 => {
-                rig.broker.seek_filtered(&other, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
+                rig.broker.seek(&other, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
                 rig.gather(u64::from(SEGMENT_BYTES));
             }
             12 => rig.checkpoint(),
@@ -159,9 +159,9 @@ async fn an_untouched_backlog_is_not_loaded_to_start_seek_or_expire() {
     assert_eq!(rig.loaded_blocks(), 0);
     rig.broker.shared.state.lock().index.cache_blocks = 1000;
     rig.snapshot(9, &queue).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS + 50), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(START_MS + 50), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 1).await, ["50000"]);
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
     rig.pass(RETENTION_MS - 29);
     assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 28_000);
     assert_eq!(rig.loaded_blocks(), 3, "two at the cursor and one at the retention limit");
@@ -211,7 +211,7 @@ async fn publishes_are_rejected_while_the_index_is_at_the_memory_limit() {
     rig.checkpoint();
     let rejected = rig.append(vec![EncodedMessage::encode(b"1", [], "")], Vec::new()).await;
     assert!(matches!(&rejected, Err(EngineError::Full(text)) if text.contains("memory limit")), "{rejected:?}");
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
     rig.checkpoint();
     rig.publish(&["1"]).await;
     assert_eq!(rig.drain_numbers(&queue).await, [1]);

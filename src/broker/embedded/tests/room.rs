@@ -146,6 +146,6 @@ async fn what_a_snapshot_holds_is_kept_when_the_log_is_tidied() {
     rig.ack(&queue, &leased).await;
     rig.gather(u64::from(SEGMENT_BYTES));
     rig.publish(&["c"]).await;
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 10).await, ["a", "b", "c"]);
 }

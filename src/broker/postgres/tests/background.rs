@@ -61,7 +61,7 @@ async fn changes_proceed_during_a_trim_and_keep_the_messages_that_they_need() {
     let change = async {
         let waiting = "SELECT count(*) FROM pg_locks WHERE objid = 1 AND NOT granted";
         eventually("the trim has paused", async || server.sql(waiting) == "1").await;
-        rig.broker.seek_filtered(&topics[0].1, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&topics[0].1, SeekTarget::Time(0), None).await.unwrap();
         topics[1].0.retain_by_topic(700_000).await;
         topics[2].0.queue(102, |config| config.retention_ms += 1).await;
         topics[3].0.snapshot(9, &topics[3].1).await;

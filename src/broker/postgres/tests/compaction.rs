@@ -97,7 +97,7 @@ async fn a_seek_or_a_crash_ends_a_pass() {
 
     // As if the pass had read the queue before the seek, and the snapshots after this one was deleted.
     let pass = Pass::begin(&node, 1).await.unwrap().unwrap();
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(pass.rewrite(&Default::default()).await, Ok(false));
 
     let pass = Pass::begin(&node, 1).await.unwrap().unwrap();
@@ -196,10 +196,10 @@ async fn history(steps: &[Step], compacts: bool) -> (Vec<String>, u64) {
                 has_snapshot = true;
             }
             Step::SeekSnapshot(queue) => {
-                seen.push(format!("{:?}", rig.broker.seek_filtered(&queues[queue], SeekTarget::Snapshot(9), None).await))
+                seen.push(format!("{:?}", rig.broker.seek(&queues[queue], SeekTarget::Snapshot(9), None).await))
             }
             Step::SeekBack(queue, ms) => {
-                rig.broker.seek_filtered(&queues[queue], SeekTarget::Time(rig.now_ms() - ms), None).await.unwrap()
+                rig.broker.seek(&queues[queue], SeekTarget::Time(rig.now_ms() - ms), None).await.unwrap()
             }
             Step::Compact => {
                 compact().await;

@@ -25,7 +25,7 @@ async fn fill(rig: &mut Rig) -> LeaseToken {
     };
     rig.queue(1, |config| config.ordered = true).await;
     let (queue, session) = (rig.queue(1, settings).await, Session::new(7));
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
     rig.publish(&["acked", "dead"]).await;
     let leased = rig.lease(&queue, &session, 2).await;
     rig.broker.release(&queue, &[leased[0].token]).await.unwrap();
@@ -130,7 +130,7 @@ async fn format_1_opens_whole_from_its_entries_and_from_its_checkpoint() {
         assert_eq!(rig.consume(&queue).await, ["behind its key"]);
         let all = ["acked", "dead", "delayed", "leased", "behind its key", "not loaded"];
         for (target, expected) in [(SeekTarget::Snapshot(9), &all[1..]), (SeekTarget::Time(0), &all[..])] {
-            rig.broker.seek_filtered(&queue, target, None).await.unwrap();
+            rig.broker.seek(&queue, target, None).await.unwrap();
             assert_eq!(rig.consume(&queue).await, expected);
         }
     }

@@ -145,7 +145,7 @@ async fn a_seek_whose_caller_leaves_while_it_waits_does_nothing() {
     blocker.batch_execute("BEGIN; SELECT pg_advisory_xact_lock(landline.lock_key('queue', 1))").await.unwrap();
     tokio::select! {
         biased;
-        result = rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS + 1000), None) => panic!("{result:?}"),
+        result = rig.broker.seek(&queue, SeekTarget::Time(START_MS + 1000), None) => panic!("{result:?}"),
         () = eventually("the seek waits", async || server.sql(WAITING) != "0") => {}
     }
 

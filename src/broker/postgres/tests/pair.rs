@@ -3,7 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::*;
-use crate::broker::{LeaseState, UnreadAction};
+use crate::{
+    broker::{Holders, LeaseState, UnreadAction, engine::Wanted},
+    model::EncodedMessage,
+};
 
 conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run"] deduplication, deferral, promises }
 
@@ -64,6 +67,14 @@ impl Engine for Pair {
         self.next().list(kind, prefix, after, limit).await
     }
 
+    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
+        self.next().list_confirmed(kind, prefix, after, limit).await
+    }
+
+    async fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> Result<bool, EngineError> {
+        self.next().holds_at_least(kind, prefix, count).await
+    }
+
     async fn change(&self, change: Change) -> Result<u64, EngineError> {
         self.next().change(change).await
     }
@@ -81,14 +92,6 @@ impl Engine for Pair {
         merged.subscribe()
     }
 
-    fn now_ms(&self) -> u64 {
-        self.nodes[0].now_ms()
-    }
-
-    async fn ready(&self) -> Result<(), EngineError> {
-        self.next().ready().await
-    }
-
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         self.nodes[0].route(topic).await
     }
@@ -97,8 +100,16 @@ impl Engine for Pair {
         self.nodes[0].list_attached(topic, after, limit).await
     }
 
+    async fn hold_route(&self, topic: &TopicRef, released: CancellationToken) -> Result<(), EngineError> {
+        self.nodes[0].hold_route(topic, released).await
+    }
+
     async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         self.next().append(append).await
+    }
+
+    async fn last_published_ms(&self, topic: &TopicRef) -> Result<u64, EngineError> {
+        self.nodes[0].last_published_ms(topic).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
@@ -170,26 +181,6 @@ impl Engine for Pair {
         self.synced(queue, self.next().defer(queue, deferrals, record_version).await).await
     }
 
-    async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
-        self.synced(queue, self.next().replay(queue, cutoff, filter).await).await
-    }
-
-    async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
-        self.next().find_expired(queue, cutoff).await
-    }
-
-    async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {
-        self.synced(queue, self.next().discard(queue, offsets).await).await
-    }
-
-    async fn schedule_stats(&self, queue: &QueueRef, listing: Listing) -> Result<ScheduleStats, EngineError> {
-        self.next().schedule_stats(queue, listing).await
-    }
-
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
-        self.next().seek_filtered(queue, target, filter).await
-    }
-
     async fn take_dead_letters(
         &self,
         queue: &QueueRef,
@@ -202,6 +193,32 @@ impl Engine for Pair {
 
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.next().settle_dead_letters(queue, tokens, forwarded).await
+    }
+
+    async fn seek(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
+        self.next().seek(queue, target, filter).await
+    }
+
+    async fn omitted_by_seek(
+        &self,
+        queue: &QueueRef,
+        snapshot: u64,
+        is_wanted: &Wanted<'_>,
+        max_bytes: usize,
+    ) -> Result<Vec<EncodedMessage>, EngineError> {
+        self.next().omitted_by_seek(queue, snapshot, is_wanted, max_bytes).await
+    }
+
+    async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
+        self.synced(queue, self.next().replay(queue, cutoff, filter).await).await
+    }
+
+    async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
+        self.next().find_expired(queue, cutoff).await
+    }
+
+    async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {
+        self.synced(queue, self.next().discard(queue, offsets).await).await
     }
 
     /// Also checks that the replicas agree with each other and with the plain columns.
@@ -217,8 +234,20 @@ impl Engine for Pair {
         Ok(one)
     }
 
-    async fn held_bytes(&self, holders: &crate::broker::Holders) -> Result<u64, EngineError> {
+    async fn schedule_stats(&self, queue: &QueueRef, listing: Listing) -> Result<ScheduleStats, EngineError> {
+        self.next().schedule_stats(queue, listing).await
+    }
+
+    async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
+        self.nodes[0].quiet_stats(queues).await
+    }
+
+    async fn held_bytes(&self, holders: &Holders) -> Result<u64, EngineError> {
         self.next().held_bytes(holders).await
+    }
+
+    async fn largest_backlog(&self) -> Option<String> {
+        self.nodes[0].largest_backlog().await
     }
 
     async fn peek(&self, request: PeekRequest, room: Room) -> Result<Fetched<Peek>, EngineError> {
@@ -229,7 +258,52 @@ impl Engine for Pair {
         self.nodes[0].capabilities()
     }
 
+    fn guarantee(&self) -> Guarantee {
+        self.nodes[0].guarantee()
+    }
+
+    fn has_objection(&self) -> bool {
+        self.nodes[0].has_objection()
+    }
+
+    fn health(&self) -> Health {
+        self.nodes[0].health()
+    }
+
+    fn metrics(&self) -> Vec<Metric> {
+        self.nodes[0].metrics()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.nodes[0].now_ms()
+    }
+
+    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
+        self.nodes[0].cleanup_ms().await
+    }
+
+    fn share_memory_with(&self, pools: &Arc<Pools>) {
+        self.nodes.iter().for_each(|node| node.share_memory_with(pools));
+    }
+
+    fn set_leader(&self, is_leader: bool) {
+        self.nodes.iter().for_each(|node| node.set_leader(is_leader));
+    }
+
+    /// A test of outages must tell the second node itself.
+    fn outages(&self) -> &Outages {
+        self.nodes[0].outages()
+    }
+
+    async fn ready(&self) -> Result<(), EngineError> {
+        self.next().ready().await
+    }
+
     async fn close(&self) {
         tokio::join!(self.nodes[0].close(), self.nodes[1].close());
+    }
+
+    fn bulk(&self) -> &dyn Bulk {
+        self.nodes[0].bulk()
     }
 }

@@ -104,7 +104,7 @@ async fn a_tenants_snapshot_and_expiry_involve_only_its_own_messages() {
     rig.snapshot(9, &tenants.queues[0]).await;
     let unfiltered = rig.queue(1, |_| {}).await;
     for queue in [&unfiltered, &tenants.queues[0]] {
-        rig.broker.seek_filtered(queue, SeekTarget::Snapshot(9), None).await.unwrap();
+        rig.broker.seek(queue, SeekTarget::Snapshot(9), None).await.unwrap();
         assert_eq!(rig.consume(queue).await, ["1", "4"]);
     }
 
@@ -127,7 +127,7 @@ async fn a_snapshot_of_more_than_one_page_of_verdicts_has_only_the_tenants_messa
     rig.snapshot(9, &tenants.queues[0]).await;
 
     let unfiltered = rig.queue(1, |_| {}).await;
-    rig.broker.seek_filtered(&unfiltered, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&unfiltered, SeekTarget::Snapshot(9), None).await.unwrap();
 
     assert_eq!(rig.consume(&unfiltered).await, tenants.backlogs[0]);
 }
@@ -147,7 +147,7 @@ async fn a_verdict_whose_chunk_was_trimmed_takes_no_later_message_out_of_a_snaps
     rig.snapshot(9, &tenants.queues[0]).await;
 
     tenants.publish(&rig, &[0; 10], 1, Form::Matches).await;
-    rig.broker.seek_filtered(&tenants.queues[0], SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&tenants.queues[0], SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(rig.consume(&tenants.queues[0]).await, tenants.backlogs[0]);
 }
 
@@ -163,7 +163,7 @@ async fn a_snapshot_that_a_seek_overtakes_reads_its_verdicts_again_without_the_c
     tenants.consume(&rig, 0).await;
 
     let rejected = reader::rejected_backlog(&rig.broker.node, queue.incarnation).await.unwrap().map(Box::new);
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(8), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(8), None).await.unwrap();
     let effect = Effect::TakeSnapshot { snapshot: 9, queue: queue.clone() };
     let snapshot = change(Kind::Snapshot, "snapshot9", Expect::Absent, true, effect);
     assert_eq!(rig.broker.node.call(&queue, |reply| Call::Change(snapshot, rejected, reply)).await, Err(EngineError::Stale));
@@ -171,7 +171,7 @@ async fn a_snapshot_that_a_seek_overtakes_reads_its_verdicts_again_without_the_c
     // The record was rolled back, so the name is free.
     rig.snapshot(9, &queue).await;
     let unfiltered = rig.queue(1, |_| {}).await;
-    rig.broker.seek_filtered(&unfiltered, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&unfiltered, SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(rig.consume(&unfiltered).await, expected);
 }
 

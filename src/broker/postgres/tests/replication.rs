@@ -66,7 +66,7 @@ async fn a_failover_to_a_synchronous_standby_loses_nothing() {
     let mut cluster = Cluster::start(true).await;
     assert_mentions(&refusal(&cluster.standby.url(), Durability::default()).await, "is a standby");
     let mut rig = Rig::on(&cluster.url()).await;
-    assert_eq!(rig.broker.guarantee(), Some(Guarantee { fsync: true, replicas: 1, risks: Vec::new() }));
+    assert_eq!(rig.broker.guarantee(), Guarantee { fsync: true, replicas: 1, risks: Vec::new() });
     let queue = rig.queue(1, |config| config.exactly_once = true).await;
     let before = rig.publish(&["acked", "leased", "waiting"]).await;
     let leased = rig.pull(&queue, 2).await;
@@ -153,7 +153,7 @@ async fn a_node_is_unavailable_while_its_synchronous_standby_is_missing() {
 async fn an_asynchronous_standby_is_reported_and_its_promotion_harms_no_later_message() {
     let mut cluster = Cluster::start(false).await;
     let mut rig = Rig::on(&cluster.url()).await;
-    assert_mentions(&rig.broker.guarantee().unwrap().risks.concat(), "a failover can lose confirmed messages");
+    assert_mentions(&rig.broker.guarantee().risks.concat(), "a failover can lose confirmed messages");
     let managed = crate::broker::postgres::probe(&format!("{}?failover=managed", cluster.url()), Durability::AsConfigured).await;
     let Ok(crate::broker::common::durability::Probed::Suitable(guarantee)) = managed else { panic!("the server is rejected") };
     assert_eq!((guarantee.replicas, guarantee.risks), (0, Vec::new()));
@@ -181,7 +181,7 @@ async fn durability_none_is_a_risk_and_needs_no_replication_statistics() {
     let server = Server::start("");
     server.sql("REVOKE SELECT ON pg_stat_replication FROM PUBLIC");
     let rig = Rig::with_durability(&server.url(), Durability::None).await;
-    assert_mentions(&rig.broker.guarantee().unwrap().risks.concat(), "DURABILITY is none");
+    assert_mentions(&rig.broker.guarantee().risks.concat(), "DURABILITY is none");
 }
 
 #[tokio::test]
@@ -216,18 +216,18 @@ async fn a_logical_client_that_connects_later_does_not_count_as_a_replica() {
     let primary = &cluster.primary;
     primary.set("synchronous_standby_names", "ANY 1 (*)");
     let rig = Rig::with_durability(&cluster.url(), Durability::Replicas(1)).await;
-    assert_mentions(&rig.broker.guarantee().unwrap().risks.concat(), "lets any replication client confirm");
+    assert_mentions(&rig.broker.guarantee().risks.concat(), "lets any replication client confirm");
 
     let _client = primary.logical_client("warehouse");
     eventually("the node notices", async || rig.broker.ready().await.is_err()).await;
     assert_mentions(&rig.try_publish("m").await.unwrap_err().to_string(), "the logical replication client \"warehouse\"");
-    let lenient = Rig::on(&format!("{}?schema=lenient", cluster.url())).await.broker.guarantee().unwrap();
+    let lenient = Rig::on(&format!("{}?schema=lenient", cluster.url())).await.broker.guarantee();
     assert_eq!(lenient.replicas, 0);
     assert_mentions(&lenient.risks.concat(), "\"warehouse\" can confirm commits");
 
     // Of two confirmations, one is the standby's.
     rig.recovers_from(async || primary.set("synchronous_standby_names", "ANY 2 (b, warehouse)")).await;
-    assert_eq!(rig.broker.guarantee().unwrap().replicas, 1);
+    assert_eq!(rig.broker.guarantee().replicas, 1);
 }
 
 #[tokio::test]
@@ -239,7 +239,7 @@ async fn an_archiver_does_not_count_as_a_replica_and_a_role_that_cannot_tell_war
     let guarantee = async || {
         let options = Options { durability: Durability::Replicas(1), ..Options::default() };
         let node = Postgres::open(&primary.url(), options).await.unwrap();
-        let guarantee = node.guarantee().unwrap();
+        let guarantee = node.guarantee();
         node.close().await;
         guarantee
     };

@@ -100,7 +100,7 @@ async fn a_blocked_key_blocks_only_itself_and_drains_in_order() {
     let stats = rig.broker.stats(&queue).await.unwrap();
     assert_eq!((stats.undelivered_messages, stats.backlog_bytes), (0, 0));
     assert!(!encoding::is_format_2(&replica(&rig).await.checkpoint().unwrap()), "nothing of the spill is left");
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(receive(&rig, &queue, true).await.len(), 1801);
 }
 

@@ -167,7 +167,7 @@ async fn a_backlog_is_counted_sought_and_snapshotted_without_being_loaded() {
         (&all, SeekTarget::Snapshot(9), 50, "00"),
         (&all, SeekTarget::Snapshot(8), 50_000, "00"),
     ] {
-        rig.broker.seek_filtered(queue, target, None).await.unwrap();
+        rig.broker.seek(queue, target, None).await.unwrap();
         assert_eq!(rig.texts(queue, 1).await, [first]);
         let stats = rig.broker.stats(queue).await.unwrap();
         assert_eq!((stats.undelivered_messages, stats.backlog_bytes), (count, count * 36));
@@ -272,7 +272,7 @@ async fn an_idle_filtered_subscription_holds_only_what_follows_its_first_match()
         assert_eq!(rig.backlog(queue).await, 2);
         assert_eq!(rig.consume(queue).await, ["a", "b"]);
     }
-    rig.broker.seek_filtered(&queues[1], SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&queues[1], SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.consume(&queues[1]).await, ["a", "b"]);
 
     remove(&rig, Kind::Subscription, "s2", Effect::CloseQueue(queues[1].clone())).await;
@@ -280,7 +280,7 @@ async fn an_idle_filtered_subscription_holds_only_what_follows_its_first_match()
     assert_stored(&rig, &server, 0).await;
     rig.snapshot(9, &queues[0]).await;
     rig.publish(&["c"]).await;
-    rig.broker.seek_filtered(&queues[0], SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&queues[0], SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(rig.backlog(&queues[0]).await, 1);
     assert_eq!(rig.consume(&queues[0]).await, ["c"]);
 }

@@ -34,10 +34,13 @@ pub struct Fullness {
 }
 
 impl Fullness {
+    pub fn is_reported(&self) -> bool {
+        self.rejected_at.lock().is_some_and(|at| at.elapsed() < REPORTED_FOR)
+    }
+
     pub fn measure(&self) -> Metric {
-        let full = self.rejected_at.lock().is_some_and(|at| at.elapsed() < REPORTED_FOR);
         let about = "1 if Redis rejected a publish in the last 90 seconds because it was full";
-        Metric { name: "short_of_space", about, value: MetricValue::Gauge(f64::from(u8::from(full))) }
+        Metric { name: "short_of_space", about, value: MetricValue::Gauge(f64::from(u8::from(self.is_reported()))) }
     }
 
     /// The subscription that the last search found.

@@ -42,7 +42,7 @@ impl Store {
     }
 
     pub async fn seek(&self, rig: &Rig, time_ms: u64) {
-        rig.broker.seek_filtered(&self.queue, SeekTarget::Time(time_ms), None).await.unwrap();
+        rig.broker.seek(&self.queue, SeekTarget::Time(time_ms), None).await.unwrap();
     }
 
     pub async fn delete_queue(&self, rig: &Rig) {
@@ -161,7 +161,7 @@ async fn a_seek_that_resumes_after_it_was_undone_fails_and_leaves_nothing() {
         let store = Store::new().await;
         let (proxy, other) = store.other_node().await;
 
-        let seek = other.broker.seek_filtered(&store.queue, SeekTarget::Time(0), None);
+        let seek = other.broker.seek(&store.queue, SeekTarget::Time(0), None);
         proxy.overtake(step, seek, assert_intact(&store.rig.broker)).await.unwrap_err();
 
         store.consume(&["new"]).await;
@@ -178,7 +178,7 @@ async fn a_seek_fails_if_a_failover_has_lost_its_reference_to_a_payload() {
     let store = Store { server, rig, queue };
     let (proxy, other) = store.other_node().await;
 
-    let seek = other.broker.seek_filtered(&store.queue, SeekTarget::Time(0), None);
+    let seek = other.broker.seek(&store.queue, SeekTarget::Time(0), None);
     let lose_reference = async {
         for key in [store.keys("*:ph:*"), store.keys("*:sc")].concat() {
             store.server.command::<()>(0, &["DEL", &key]);
@@ -217,7 +217,7 @@ async fn a_replay_that_does_not_fit_frees_its_copies() {
     server.command::<()>(0, &["CONFIG", "SET", "maxmemory", "35mb"]);
     server.command::<()>(0, &["CONFIG", "RESETSTAT"]);
 
-    let sought = rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await;
+    let sought = rig.broker.seek(&queue, SeekTarget::Time(0), None).await;
 
     assert!(matches!(sought, Err(EngineError::Full(_))), "{sought:?}");
     assert!(server.info("commandstats").contains("cmdstat_rpush"), "nothing was copied");

@@ -109,7 +109,7 @@ async fn compaction_keeps_unacknowledged_messages_in_every_state() {
         rig.broker.node.maintenance.compact_queue(&queue).await.unwrap();
         assert!(stored_bytes(&server) < 4000);
         rig.queue(1, |c| (c.ordered, c.retain_acked) = (ordered, true)).await;
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(contents(&rig.pull(&queue, 1000).await), contents([&all[0], &all[296]]));
     }
 }
@@ -126,7 +126,7 @@ async fn a_seek_restores_messages_that_were_compacted_away() {
         rig.broker.node.maintenance.compact_queue(&queue).await.unwrap();
         assert!(stored_bytes(&server) < 2500);
         rig.snapshot(9, &other).await;
-        rig.broker.seek_filtered(&queue, target, None).await.unwrap();
+        rig.broker.seek(&queue, target, None).await.unwrap();
         assert!(contents(&rig.pull(&queue, 1000).await) == contents(&all), "{target:?}");
     }
 }
@@ -187,7 +187,7 @@ async fn a_queue_that_retains_messages_frees_those_that_it_has_discarded() {
         assert!(stored_bytes(&server) < 5000);
 
         for (queue, kept) in queues.iter().zip(kept) {
-            rig.broker.seek_filtered(queue, SeekTarget::Time(0), None).await.unwrap();
+            rig.broker.seek(queue, SeekTarget::Time(0), None).await.unwrap();
             assert_eq!(contents(&rig.pull(queue, 1000).await), kept);
         }
     }

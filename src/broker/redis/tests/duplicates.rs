@@ -148,7 +148,7 @@ async fn a_publish_that_reached_only_some_shards_is_finished_once_by_any_node() 
     assert_eq!(marks, 2, "the floor and the latest publish");
 
     let late = a.placed_queue(1000, Placement::Spread, |_| {}).await;
-    a.broker.seek_filtered(&late, SeekTarget::Time(0), None).await.unwrap();
+    a.broker.seek(&late, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(drain(&a, &late).await, ["a", "b", "c", "abandoned", "d"], "the topic retains one copy");
 }
 

@@ -10,7 +10,7 @@ async fn exercise(rig: &Rig, queue: &QueueRef) -> Result<(), EngineError> {
     rig.broker.leased(lease_request(queue, &Session::new(next_session_id()), 5)).await?;
     rig.pass(60_000);
     rig.broker.stats(queue).await?;
-    rig.broker.seek_filtered(queue, SeekTarget::Time(0), None).await?;
+    rig.broker.seek(queue, SeekTarget::Time(0), None).await?;
     rig.change(change(Kind::Schema, "new", Expect::Absent, true, Effect::None)).await.map(drop)
 }
 

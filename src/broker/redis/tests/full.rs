@@ -44,7 +44,7 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
         assert_eq!(server.payloads().len(), 6);
 
         assert_eq!(rig.ack(&acked, &rig.pull(&acked, 1).await).await, [Outcome::Done]);
-        rig.broker.seek_filtered(&purged, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
+        rig.broker.seek(&purged, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
         rig.queue(shortened.incarnation, |config| config.retention_ms = 600_000).await;
         let snapshot = Effect::DropSnapshot { snapshot: 7, topic: rig.topic.clone() };
         for (kind, name, effect) in
@@ -96,6 +96,7 @@ async fn a_rejected_publish_names_the_largest_backlog() {
     set_maxmemory(&server, 1);
     let error = rig.append(vec![EncodedMessage::encode(b"m", [], "")], Vec::new()).await.unwrap_err().to_string();
     assert!(error.ends_with(&format!("the largest backlog is in s2 ({bytes} bytes)")), "{error}");
+    assert!(rig.broker.health().is_short_of_space);
     assert_eq!(rig.broker.largest_backlog().await.as_deref(), Some("s2"));
     assert_eq!(gauge(), crate::broker::MetricValue::Gauge(1.0));
 }

@@ -63,7 +63,7 @@ async fn write_every_structure(rig: &mut Rig) {
     rig.broker.attach(&ordered, &waiting);
     rig.lease(&ordered, &waiting, 1).await;
     rig.snapshot(9, &once).await;
-    rig.broker.seek_filtered(&sparse, SeekTarget::Time(0), None).await.unwrap();
+    rig.broker.seek(&sparse, SeekTarget::Time(0), None).await.unwrap();
 }
 
 fn dump(server: &Server, pattern: &str) -> String {
@@ -162,7 +162,7 @@ async fn the_additions_of_revision_8_match_the_golden_file() {
 
     let last_puts = format!("{}:w", keys::queue_key(&trimmed));
     server.command::<()>(0, &["HSET", &last_puts, "0a0b0c0d", "1"]);
-    rig.broker.seek_filtered(&trimmed, SeekTarget::Time(START_MS), None).await.unwrap();
+    rig.broker.seek(&trimmed, SeekTarget::Time(START_MS), None).await.unwrap();
     writeln!(dump, "unchanged = {}", server.command::<String>(0, &["HGET", &last_puts, "unchanged"])).unwrap();
 
     compare("tests/formats/redis-revision-8.txt", &dump.replace(rig.broker.node.executor.identity.hex(), "<node>"));

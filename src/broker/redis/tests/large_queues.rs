@@ -51,7 +51,7 @@ fn lines(server: &Server) -> usize {
 }
 
 async fn seek(rig: &Rig, queue: &QueueRef, target: SeekTarget) {
-    rig.broker.seek_filtered(queue, target, None).await.unwrap();
+    rig.broker.seek(queue, target, None).await.unwrap();
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn consumers_finish_a_purge_whose_node_has_stopped() {
     let proxy = Proxy::start(server.port);
     let stopped = quiet_node(&proxy.url(), &rig.clock).await;
 
-    let purge = stopped.seek_filtered(&queue, SeekTarget::Time(rig.now_ms()), None);
+    let purge = stopped.seek(&queue, SeekTarget::Time(rig.now_ms()), None);
     let meanwhile = async {
         assert!(lines(&server) > KEYS / 2);
         assert_eq!(rig.broker.stats(&queue).await.unwrap().outstanding_messages, 0);
@@ -170,7 +170,7 @@ async fn a_purge_ends_a_seek_in_progress_and_its_copies_are_removed() {
     let proxy = Proxy::start(server.port);
     let slow = quiet_node(&proxy.url(), &rig.clock).await;
 
-    let restore = slow.seek_filtered(&queue, SeekTarget::Snapshot(9), None);
+    let restore = slow.seek(&queue, SeekTarget::Snapshot(9), None);
     let purge = seek(&rig, &queue, SeekTarget::Time(rig.now_ms() + 1));
     let restored = proxy.overtake("landline_seek_switch", restore, purge).await;
 

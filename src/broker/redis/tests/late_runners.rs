@@ -88,7 +88,7 @@ async fn a_late_update_does_not_restore_a_shorter_retention() {
         rig.publish(&["m"]).await;
         rig.ack(&queue, &rig.pull(&queue, 1).await).await;
         rig.pass(2000);
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(rig.texts(&queue, 5).await, ["m"], "{step}");
     }
 }
@@ -109,7 +109,7 @@ async fn a_late_run_does_not_change_a_complete_snapshot() {
         proxy.overtake(step, late.change(take_snapshot(&queue)), complete_and_consume).await.unwrap();
 
         assert_eq!(server.payloads().len(), 1, "{step}");
-        rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
         assert_eq!(rig.texts(&queue, 5).await, ["m"], "{step}");
     }
 }
@@ -123,7 +123,7 @@ async fn a_snapshot_whose_copies_are_lost_is_taken_again() {
     let lose = async { delete_like(&server, "*:sn:9") };
     proxy.overtake("landline_seal_snapshot", late.change(take_snapshot(&queue)), lose).await.unwrap();
 
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["m"]);
 }
 
@@ -160,7 +160,7 @@ async fn a_seek_that_loses_its_snapshot_or_plan_changes_nothing() {
                 _ => server.command(0, &["HDEL", server.keys("*:ph:*").iter().min().unwrap(), "1"]),
             }
         };
-        let sought = proxy.overtake(step, late.seek_filtered(&queue, SeekTarget::Snapshot(9), None), lose).await;
+        let sought = proxy.overtake(step, late.seek(&queue, SeekTarget::Snapshot(9), None), lose).await;
 
         assert!(sought.is_err(), "{lost}");
         assert_eq!(rig.texts(&queue, 5).await, ["backlog"], "{lost}");
@@ -179,7 +179,7 @@ async fn a_purge_that_arrives_after_its_retry_removes_nothing() {
     };
     let calls::SeekOutcome::Continue(calls::SeekPosition { barrier, .. }) = purge(0).await else { panic!("no barrier") };
 
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(2 * START_MS), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(2 * START_MS), None).await.unwrap();
     rig.publish(&["later"]).await;
     purge(barrier).await;
 
@@ -196,7 +196,7 @@ async fn a_seek_to_a_snapshot_that_an_earlier_release_has_erased_is_rejected() {
     rig.snapshot(9, &queue).await;
     delete_like(&server, "*:sn:9");
 
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap_err();
+    rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap_err();
     assert_eq!(rig.texts(&queue, 5).await, ["m"]);
 }
 

@@ -48,7 +48,7 @@ async fn messages_at_round_sequences_are_delivered_retried_and_replayed() {
         assert_eq!(rig.ack(&queue, &retried).await, [Outcome::Done; 3]);
         assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 0);
 
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(rig.texts(&queue, 5).await, ["a", "b", "c"], "{round}");
     }
 }

@@ -148,7 +148,7 @@ async fn a_topic_can_have_queues_of_both_kinds() {
     assert_eq!(drain(&other, &spread).await, ["a", "b"]);
     rig.snapshot(9, &colocated).await;
     for (queue, snapshot, expected) in [(&colocated, 8, &["a", "b"][..]), (&spread, 9, &["b"])] {
-        other.broker.seek_filtered(queue, SeekTarget::Snapshot(snapshot), None).await.unwrap();
+        other.broker.seek(queue, SeekTarget::Snapshot(snapshot), None).await.unwrap();
         assert_eq!(drain(&rig, queue).await, expected);
     }
 

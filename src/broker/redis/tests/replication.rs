@@ -35,8 +35,7 @@ async fn guarantee(url: &str, durability: Durability) -> Result<Guarantee, Strin
         Probed::Suitable(guarantee) => Ok(guarantee),
         Probed::Unsuitable(error) => Err(error),
     });
-    let started =
-        Redis::start_if_durable(url, Options { durability, ..Options::default() }).await.map(|node| node.guarantee().unwrap());
+    let started = Redis::start_if_durable(url, Options { durability, ..Options::default() }).await.map(|node| node.guarantee());
     assert_eq!(probed, started);
     started.map_err(|error| error.to_string())
 }
@@ -52,7 +51,7 @@ async fn only_durability_none_confirms_what_a_replica_lacks() {
         replica.pause(true);
         let opted_out = durability == Durability::None;
         assert_eq!(publish(&rig, "m").await.is_ok(), opted_out, "{durability:?}");
-        let guarantee = rig.broker.guarantee().unwrap();
+        let guarantee = rig.broker.guarantee();
         assert_eq!(guarantee.to_string(), if opted_out { "fsync" } else { "fsync, replicas:1" });
         assert_eq!(guarantee.risks.len(), usize::from(opted_out));
     }
@@ -109,7 +108,7 @@ async fn a_replica_added_later_is_awaited_until_it_is_removed() {
     let primary = Server::start(&[]);
     let mut rig = Rig::on(&primary.url(0), None).await;
     rig.queue(1, |_| {}).await;
-    let replicas = || rig.broker.guarantee().unwrap().replicas;
+    let replicas = || rig.broker.guarantee().replicas;
     assert_eq!(replicas(), 0);
     let mut replica = replica_of(&primary).await;
     eventually("the replica counts", async || publish(&rig, "m").await.is_ok() && replicas() == 1).await;
@@ -198,7 +197,7 @@ async fn a_frozen_replica_is_given_up_and_awaited_again_when_it_returns() {
     let mut direct = Rig::with(&primary.url(1), None, Durability::Replicas(1)).await;
     direct.queue(1, |_| {}).await;
     let awaits = async |count| {
-        let confirmed = async |rig: &Rig| publish(rig, "m").await.is_ok() && rig.broker.guarantee().unwrap().replicas == count;
+        let confirmed = async |rig: &Rig| publish(rig, "m").await.is_ok() && rig.broker.guarantee().replicas == count;
         tokio::join!(confirmed(&watched), confirmed(&direct)) == (true, true)
     };
     frozen.pause(true);
@@ -223,7 +222,7 @@ async fn a_replica_that_was_down_during_a_failover_is_awaited_as_soon_as_sentine
     eventually("it is marked as down", async || replicas().iter().any(|value| value.contains("s_down"))).await;
     let options = Options { set_clock: Some(rig.clock.clone()), ..Options::default() };
     rig.broker = Redis::start(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port), options).await.unwrap();
-    let awaits = async |count| publish(&rig, "m").await.is_ok() && rig.broker.guarantee().unwrap().replicas == count;
+    let awaits = async |count| publish(&rig, "m").await.is_ok() && rig.broker.guarantee().replicas == count;
     eventually("publishes are confirmed without it", async || awaits(1).await).await;
     // The periodic poll would find the replica too, but only after seconds in which it can be promoted.
     let clients = || sentinel.command::<String>(0, &["CLIENT", "LIST"]);
@@ -280,7 +279,7 @@ async fn a_backup_tool_that_never_acknowledges_fails_no_publish() {
         tool.write_all(b"SYNC\r\n").unwrap();
         eventually("it is online", async || primary.info("replication").matches("state=online").count() == 2).await;
         publish(&rig, "m").await.unwrap();
-        assert_eq!(rig.broker.guarantee().unwrap().replicas, 1);
+        assert_eq!(rig.broker.guarantee().replicas, 1);
     }
 }
 

@@ -26,7 +26,7 @@ impl Race {
     }
 
     async fn seek(&self, target: SeekTarget, step: &'static str, meanwhile: impl Future<Output = ()>) {
-        self.proxy.overtake(step, self.slow.seek_filtered(&self.queue, target, None), meanwhile).await.unwrap();
+        self.proxy.overtake(step, self.slow.seek(&self.queue, target, None), meanwhile).await.unwrap();
     }
 
     /// A message that begins with `scheduled` is due after any target.
@@ -101,7 +101,7 @@ async fn an_ack_during_a_replay_is_final_if_nothing_retains_the_message() {
 
         // This counts the backlog again, across the removed entries.
         if step == "landline_seek_switch" {
-            race.rig.broker.seek_filtered(&race.queue, SeekTarget::Time(0), None).await.unwrap();
+            race.rig.broker.seek(&race.queue, SeekTarget::Time(0), None).await.unwrap();
         }
         race.assert_backlog(&["early", "late"], step).await;
         assert_eq!(race.server.queued_payloads(), [""; 0], "{step}");

@@ -31,7 +31,7 @@ async fn a_payload_is_stored_once_until_its_last_holder_releases_it() {
     let late = rig.queue(3, |config| config.ordered = true).await;
     for target in [SeekTarget::Time(0), SeekTarget::Snapshot(9)] {
         drain(&rig, &late).await;
-        rig.broker.seek_filtered(&late, target, None).await.unwrap();
+        rig.broker.seek(&late, target, None).await.unwrap();
         assert_eq!(stored(&server), (1, 0));
     }
 
@@ -136,7 +136,7 @@ async fn a_queue_in_another_slot_copies_what_it_replays() {
     rig.publish(&["m"]).await;
 
     for (queue, copies) in [(rig.queue(1, |_| {}).await, 0), (spread_queue(&rig, 2).await, 1)] {
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(cluster.servers.iter().map(|server| stored(server).1).sum::<usize>(), copies);
         assert_eq!(drain(&rig, &queue).await, ["m"]);
     }
@@ -149,7 +149,7 @@ async fn a_full_redis_rejects_the_references_of_a_replay() {
     let store = Store::new().await;
     store.server.command::<()>(0, &["CONFIG", "SET", "maxmemory", "1"]);
 
-    let sought = store.rig.broker.seek_filtered(&store.queue, SeekTarget::Time(0), None).await;
+    let sought = store.rig.broker.seek(&store.queue, SeekTarget::Time(0), None).await;
 
     assert!(matches!(sought, Err(EngineError::Full(_))), "{sought:?}");
     store.consume(&["new"]).await;
@@ -206,7 +206,7 @@ async fn a_replay_skips_a_payload_that_expires_and_is_compacted_meanwhile() {
         node.maintenance.compact_queue(&store.queue).await.unwrap();
         assert!(stored_bytes(&store.server) < 2500);
     };
-    proxy.overtake("\nGET\r", other.broker.seek_filtered(&late, SeekTarget::Time(0), None), expire).await.unwrap();
+    proxy.overtake("\nGET\r", other.broker.seek(&late, SeekTarget::Time(0), None), expire).await.unwrap();
 
     assert_eq!(store.rig.broker.stats(&late).await.unwrap().undelivered_messages, 0);
 }
@@ -236,7 +236,7 @@ async fn random_run(server: &Server, seed: u64) -> Vec<Vec<String>> {
             7..10 => {
                 let time = SeekTarget::Time(rig.now_ms() - random.random_range(0..500_000));
                 let target = snapshots.last().map_or(time, |id| SeekTarget::Snapshot(*id));
-                rig.broker.seek_filtered(&queue, target, None).await.unwrap();
+                rig.broker.seek(&queue, target, None).await.unwrap();
             }
             _ => {
                 let mut leased = rig.pull(&queue, 1000).await;

@@ -77,7 +77,7 @@ async fn a_publish_does_not_overtake_unfinished_ones_and_retries_add_none() {
     assert_eq!(drain(&spread.rig, &spread.far).await, ["d"]);
     assert_eq!(drain(&spread.rig, &spread.near).await, ["a", "b", "c", "d"]);
 
-    spread.rig.broker.seek_filtered(&spread.far, SeekTarget::Time(0), None).await.unwrap();
+    spread.rig.broker.seek(&spread.far, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(drain(&spread.rig, &spread.far).await, ["a", "b", "c", "d"]);
     assert_intact(&spread.rig.broker).await;
 }
@@ -90,7 +90,7 @@ async fn a_seek_covers_an_unfinished_publish_once() {
         spread.fail_to_publish("early").await;
         spread.rig.pass(5000);
 
-        spread.rig.broker.seek_filtered(&spread.far, SeekTarget::Time(time_ms), None).await.unwrap();
+        spread.rig.broker.seek(&spread.far, SeekTarget::Time(time_ms), None).await.unwrap();
         spread.rig.publish(&["late"]).await;
         assert_eq!(drain(&spread.rig, &spread.far).await, expected);
     }
@@ -108,7 +108,7 @@ async fn a_purge_on_a_full_shard_covers_the_unfinished_publishes_before_its_time
     }
     assert_eq!(spread.unfinished(), 2);
 
-    spread.rig.broker.seek_filtered(&spread.far, SeekTarget::Time(START_MS + 1), None).await.unwrap();
+    spread.rig.broker.seek(&spread.far, SeekTarget::Time(START_MS + 1), None).await.unwrap();
     spread.limit_far_shard("0");
     spread.rig.publish(&["new"]).await;
     assert_eq!(drain(&spread.rig, &spread.far).await, ["late", "new"]);

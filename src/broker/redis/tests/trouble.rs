@@ -115,7 +115,7 @@ async fn an_acknowledgement_counts_though_the_server_lost_the_lease() {
         rig.pass(20_000);
         assert!(rig.pull(&queue, 10).await.is_empty());
         assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 0);
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(published), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(published), None).await.unwrap();
         assert_eq!(rig.pull(&queue, 10).await.len(), if retained { 6 } else { 0 });
     }
 }

@@ -141,7 +141,7 @@ async fn a_seek_is_exact_in_a_backlog_whose_publishes_have_overtaken_each_other(
         sweep(&rig, &queue).await;
         rig.pass(10);
 
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS + 4), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(START_MS + 4), None).await.unwrap();
         assert_eq!(rig.texts(&queue, 10).await, ["4", "5"]);
     }
 }
@@ -165,7 +165,7 @@ async fn a_purge_needs_a_plan_only_while_release_0_5_publishes() {
         rig.pass(10);
     };
     let purge_takes_a_plan = async || {
-        rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.now_ms() - 1), None).await.unwrap();
+        rig.broker.seek(&queue, SeekTarget::Time(rig.now_ms() - 1), None).await.unwrap();
         assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 0);
         server.command::<bool>(0, &["HDEL", &key, "sp"])
     };
@@ -255,7 +255,7 @@ async fn a_topic_logs_its_messages_only_for_an_open_snapshot_whichever_release_h
 
     for snapshot in 10..20 {
         rig.snapshot(snapshot, &queue).await;
-        rig.broker.bulk().unwrap().close_snapshot(&rig.topic, snapshot).await.unwrap();
+        rig.broker.bulk().close_snapshot(&rig.topic, snapshot).await.unwrap();
     }
     rig.publish(&["unneeded"]).await;
     assert_eq!(logged(), 0);

@@ -142,7 +142,7 @@ async fn the_end_of_retention_frees_the_messages_behind_an_unacknowledged_one() 
         rig.ack(&queue, &rig.pull(&queue, 650).await[1..]).await;
         if case == "set aside by a seek" {
             rig.snapshot(9, &queue).await;
-            rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+            rig.broker.seek(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
             rig.delete_snapshot(9).await;
             wait_for_cleanups(&rig).await;
         }
@@ -281,7 +281,7 @@ async fn a_repair_keeps_a_snapshot_that_revives_a_deleted_topic_meanwhile() {
         assert_eq!(proxy.overtake(step, remove_leaks(&other), store.rig.snapshot(9, &store.queue)).await, []);
 
         store.consume(&["new"]).await;
-        store.rig.broker.seek_filtered(&store.queue, SeekTarget::Snapshot(9), None).await.unwrap();
+        store.rig.broker.seek(&store.queue, SeekTarget::Snapshot(9), None).await.unwrap();
         store.consume(&["new"]).await;
     }
 }

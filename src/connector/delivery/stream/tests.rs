@@ -538,7 +538,7 @@ async fn a_stream_stops_waiting_for_the_memory_of_a_message_that_has_gone() {
     let mut client = rig.open(&sub, |_| {}).await;
     assert!(client.ready().is_none());
     let queue = rig.connector.resources.subscription(&sub).await.unwrap().queue.clone();
-    rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.broker.now_ms() + 1), None).await.unwrap();
+    rig.broker.seek(&queue, SeekTarget::Time(rig.broker.now_ms() + 1), None).await.unwrap();
     rig.pass(Duration::from_secs(1));
     rig.publish(&["small"]).await;
     assert_eq!(texts(&client.next().await.messages), ["small"]);

@@ -72,7 +72,7 @@ impl Resources {
     /// Ways in which confirmed messages can be lost, by the broker or by an export's destination.
     pub(crate) fn durability_risks(&self) -> BTreeSet<String> {
         let of_exports = self.export_findings().flat_map(|findings| findings.risks);
-        self.broker.guarantee().unwrap_or_default().risks.into_iter().chain(of_exports).collect()
+        self.broker.guarantee().risks.into_iter().chain(of_exports).collect()
     }
 
     /// Whether one of those risks would keep a new installation or export from starting.

@@ -55,10 +55,6 @@ impl Cleanup {
     }
 
     pub(in crate::connector) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
-        if self.broker.bulk().is_none() {
-            return;
-        }
-
         let cleanup = Arc::downgrade(self);
         let leadership = supervisor.membership.leadership.clone();
         supervisor.spawn_service("undo", move || run(cleanup.clone(), leadership.clone()));
@@ -72,7 +68,7 @@ impl Cleanup {
     /// Call after the broker has rejected a publish as full, with the time of its first rejection. Returns whether to try again,
     /// because kept messages are making way for it.
     pub(in crate::connector) async fn wait_for_kept_space(&self, topic: &TopicRef, rejected_at: Instant) -> bool {
-        let Some(shard) = self.broker.bulk().map(|bulk| bulk.shard_of(topic)) else { return false };
+        let shard = self.broker.bulk().shard_of(topic);
         let is_holding = self.held_at.lock().get(&shard).is_some_and(|held_at| held_at.elapsed() < SPACE_TIMEOUT);
         if !is_holding || rejected_at.elapsed() > SPACE_TIMEOUT {
             return false;
@@ -142,7 +138,7 @@ async fn run(cleanup: Weak<Cleanup>, leadership: Leadership) {
         };
 
         let Some(cleanup) = cleanup.upgrade() else { return };
-        let Some(bulk) = cleanup.broker.bulk() else { return };
+        let bulk = cleanup.broker.bulk();
         let is_round = changed.is_none();
         let outcome = match changed {
             Some(name) => rounds.reread(&cleanup, bulk, name).await,

@@ -238,7 +238,7 @@ impl Resources {
         subscription: &Subscription,
         bytes: u64,
     ) -> Result<bool, EngineError> {
-        let Some(bulk) = self.broker.bulk() else { return Ok(false) };
+        let bulk = self.broker.bulk();
         let headroom = bytes / HEADROOM_DIVISOR;
         let load = Load { bytes: headroom, delivered_bytes: headroom, ..Load::default() };
 
@@ -251,7 +251,7 @@ impl Resources {
 
     /// On Redis, a snapshot copies the messages that its subscription does not share. That must not fill the broker.
     async fn snapshot_fits(&self, subscription: &Subscription, bytes: u64) -> Result<bool, EngineError> {
-        let Some(bulk) = self.broker.bulk() else { return Ok(false) };
+        let bulk = self.broker.bulk();
         let topic = self.catalog.topic(&subscription.topic).await.ok().flatten();
         let is_spread = topic.is_some_and(|entry| placement_of(&entry.topic) == Placement::Spread);
 

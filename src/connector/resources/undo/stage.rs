@@ -78,7 +78,8 @@ impl Resources {
     /// Closes the snapshot of a change that has taken effect. Returns false if the record has changed since it was read.
     pub(super) async fn confirm_change(&self, mut record: UndoRecord) -> Result<bool, ConnectorError> {
         let change = &record.change;
-        if let Some(bulk) = self.broker.bulk().filter(|_| change.backlog.is_some()) {
+        if change.backlog.is_some() {
+            let bulk = self.broker.bulk();
             bulk.close_snapshot(&change.topic(), change.id()).await?;
             record.unpurged_ids = self.find_unpurged(bulk, change).await?;
         }

@@ -69,7 +69,7 @@ async fn a_rejected_message_blocks_no_key_and_is_not_counted(site: &mut Site) {
     site.node().create_subscription(SubscriptionDraft { filter: "attributes:mine".into(), ..site.draft() }).await.unwrap();
 
     // An engine may leave the filter to the connector, as PostgreSQL does in a large seek.
-    site.node().engine().seek_filtered(&site.entry().await.queue, SeekTarget::Time(0), None).await.unwrap();
+    site.node().engine().seek(&site.entry().await.queue, SeekTarget::Time(0), None).await.unwrap();
     let backlog = site.backlog().await;
     assert_eq!([backlog.stats.undelivered_messages, backlog.scheduled], [1, 0]);
     assert_eq!(site.drain().await, [1]);
@@ -238,7 +238,7 @@ async fn an_early_ack_that_release_0_6_did_not_record_blocks_no_key(site: &mut S
     site.set_topic_retention(Some(7 * DAY_MS)).await;
     site.publish([timed(0, "k", &[("due", START_MS + 280 * DAY_MS)])]).await;
     site.pass(HOUR_MS).await;
-    site.node().engine().seek_filtered(&site.entry().await.queue, SeekTarget::Time(site.now_ms()), None).await.unwrap();
+    site.node().engine().seek(&site.entry().await.queue, SeekTarget::Time(site.now_ms()), None).await.unwrap();
 
     site.pass(DAY_MS).await;
     site.publish([timed(1, "k", &[])]).await;
@@ -262,7 +262,7 @@ async fn a_delivery_finishes_an_interrupted_seek(site: &mut Site) {
     site.node().delivery.begin_seek(&site.name(), operation).await.unwrap();
     site.publish([timed(1, "", &[])]).await;
     assert_eq!(site.drain().await, [1]);
-    site.node().engine().seek_filtered(&site.entry().await.queue, target, None).await.unwrap();
+    site.node().engine().seek(&site.entry().await.queue, target, None).await.unwrap();
 
     site.clock.fetch_add(DAY_MS, Ordering::AcqRel);
     assert_eq!(site.drain().await, [0, 1]);

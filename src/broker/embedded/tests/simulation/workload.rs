@@ -344,7 +344,7 @@ impl World {
         self.note(format_args!("subscription {id}: seek to {target:?}"));
         self.count(event, 1);
         let filter = (modulus > 1).then(|| -> Filter { Arc::new(move |message| number_of(message).is_multiple_of(modulus)) });
-        let result = self.wait(self.broker().seek_filtered(&queue_ref(id), target, filter)).await;
+        let result = self.wait(self.broker().seek(&queue_ref(id), target, filter)).await;
         let confirmed = self.success(result).is_some();
         self.attempts.sought_at = self.step;
         self.oracle.seek(id, target, confirmed);
