@@ -14,7 +14,7 @@ use crate::{
     model::{
         EncodedMessage, SubscriptionName, TopicName,
         access::{AccessPolicy, Permission, PermissionSet},
-        quota::{Quota, SEE_HOLDERS},
+        quota::SEE_HOLDERS,
         text::clipped,
     },
 };
@@ -61,7 +61,7 @@ impl From<AccessError> for Failure {
             AccessError::Unauthenticated => Self::new(StatusCode::UNAUTHORIZED, "The credentials are no longer valid."),
             AccessError::Denied(permission, resource) => denied(permission.name(), &resource),
             AccessError::Name(error) => error.into(),
-            AccessError::Exceeded(exceeded) if exceeded.quota().is_some_and(Quota::is_storage) => {
+            AccessError::Exceeded(exceeded) if exceeded.quota.is_storage() => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, format!("{} {SEE_HOLDERS}", exceeded.message()))
             }
             AccessError::Exceeded(exceeded) => Self::new(StatusCode::TOO_MANY_REQUESTS, exceeded.message()),

@@ -19,7 +19,6 @@ use tonic::{
 use super::proto::rpc;
 use crate::{
     auth::{ACT_AS, AccessError, AdmissionError, TokenError},
-    broker::EngineError,
     connector::{AckFailure, ConnectorError, SchemaViolation},
     model::{export::FaultKind, text::clipped},
     util::retry::Throttle,
@@ -83,9 +82,10 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         },
         ConnectorError::Contended | ConnectorError::PolicyChanged => Code::Aborted,
         ConnectorError::Closing | ConnectorError::Unavailable(_) => Code::Unavailable,
-        ConnectorError::Full(_) | ConnectorError::DeadLettersNeedSpace { .. } | ConnectorError::TooManyRevisions => {
-            Code::ResourceExhausted
-        }
+        ConnectorError::Full(_)
+        | ConnectorError::FanOut(_)
+        | ConnectorError::DeadLettersNeedSpace { .. }
+        | ConnectorError::TooManyRevisions => Code::ResourceExhausted,
         ConnectorError::Internal(_) => Code::Internal,
     }
 }
@@ -102,7 +102,7 @@ const FAN_OUT_ADVICE: &str = "The broker stores a copy of each message for every
 pub(crate) fn status_of(error: ConnectorError) -> Status {
     match &error {
         ConnectorError::Internal(text) => tracing::error!("internal error: {text}"),
-        ConnectorError::Unavailable(text) | ConnectorError::Full(text) => {
+        ConnectorError::Unavailable(text) | ConnectorError::Full(text) | ConnectorError::FanOut(text) => {
             if FAULTS.is_due_every(FAULTS_PAUSE) {
                 let before = UNLOGGED_FAULTS.swap(0, Relaxed);
                 tracing::warn!(before, "{error} ({text})");
@@ -117,9 +117,7 @@ pub(crate) fn status_of(error: ConnectorError) -> Status {
         ConnectorError::SchemaViolation(violation) => {
             with_error_info(code_of(&error), error.to_string(), violation_info(violation))
         }
-        ConnectorError::Full(text) if text.contains(EngineError::FAN_OUT_CAUSE) => {
-            with_details(code_of(&error), format!("{error} {FAN_OUT_ADVICE}"))
-        }
+        ConnectorError::FanOut(_) => with_details(code_of(&error), format!("{error} {FAN_OUT_ADVICE}")),
         _ => with_details(code_of(&error), error.to_string()),
     }
 }
@@ -134,7 +132,7 @@ pub(crate) fn access_status(error: AccessError) -> Status {
         AccessError::Denied(permission, resource) => permission_denied(permission.name(), &resource),
         AccessError::Name(error) => status_of(error.into()),
         AccessError::Exceeded(exceeded) => {
-            quota_exceeded(exceeded.message(), exceeded.setting(), exceeded.value, &exceeded.project)
+            quota_exceeded(exceeded.message(), exceeded.quota.setting(), exceeded.value, &exceeded.project)
         }
         AccessError::Failed(error) => status_of(error),
     }
@@ -357,7 +355,7 @@ mod tests {
 
     #[test]
     fn a_publish_whose_copies_do_not_fit_is_told_so() {
-        let status = status_of(ConnectorError::Full(format!("{} need 12345 bytes", EngineError::FAN_OUT_CAUSE)));
+        let status = status_of(ConnectorError::FanOut("the copies need 12345 bytes".into()));
         assert_eq!(status.code(), Code::ResourceExhausted);
         assert!(status.message().ends_with(FAN_OUT_ADVICE) && !status.message().contains("12345"));
         assert!(!status_of(ConnectorError::Full("no space".into())).message().contains("copies"));

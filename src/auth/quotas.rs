@@ -31,29 +31,26 @@ const MAX_PROJECTS: usize = 10_000;
 /// A limit that is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exceeded {
-    /// The setting's name, or the quota's name if the policy file sets the limit.
-    pub limit: &'static str,
+    pub quota: Quota,
+    pub source: LimitSource,
     pub value: u64,
     pub project: String,
 }
 
+/// What sets a project's limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LimitSource {
+    Setting,
+    PolicyFile,
+}
+
 impl Exceeded {
     pub(crate) fn message(&self) -> String {
-        let limit = self.overridden().map_or_else(|| self.limit.to_owned(), Quota::place_in_policy);
+        let limit = match self.source {
+            LimitSource::Setting => self.quota.setting().to_owned(),
+            LimitSource::PolicyFile => self.quota.place_in_policy(),
+        };
         format!("Quota exceeded: project {} has reached {limit}, which is {}.", self.project, self.value)
-    }
-
-    /// The setting that identifies the quota, wherever its limit is set.
-    pub(crate) fn setting(&self) -> &'static str {
-        self.overridden().map_or(self.limit, Quota::setting)
-    }
-
-    pub(crate) fn quota(&self) -> Option<Quota> {
-        Quota::ALL.into_iter().find(|quota| quota.setting() == self.setting())
-    }
-
-    fn overridden(&self) -> Option<Quota> {
-        Quota::ALL.into_iter().find(|quota| quota.name() == self.limit)
     }
 }
 
@@ -191,8 +188,8 @@ impl Quotas {
     /// Names the limit by the place that sets it: the policy file or the setting.
     fn reached(&self, quota: Quota, value: u64, project: &str) -> Exceeded {
         let is_in_policy = self.in_policy.read().contains(&(project.to_owned(), quota));
-        let limit = if is_in_policy { quota.name() } else { quota.setting() };
-        Exceeded { limit, value, project: project.to_owned() }
+        let source = if is_in_policy { LimitSource::PolicyFile } else { LimitSource::Setting };
+        Exceeded { quota, source, value, project: project.to_owned() }
     }
 
     fn exceeded(&self, quota: Quota, value: u64, project: &str) -> QuotaError {

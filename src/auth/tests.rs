@@ -276,7 +276,10 @@ async fn each_project_has_its_own_limits() {
             assert!(quotas.admit(project, Cost::Call).await.is_ok());
         }
         let Err(QuotaError::Exceeded(exceeded)) = quotas.admit(project, Cost::Call).await else { panic!("no limit") };
-        assert_eq!((exceeded.limit, exceeded.value, exceeded.project.as_str()), ("LIMIT_REQUESTS_PER_SECOND", 2, project));
+        assert_eq!(
+            (exceeded.quota.setting(), exceeded.value, exceeded.project.as_str()),
+            ("LIMIT_REQUESTS_PER_SECOND", 2, project)
+        );
     }
 }
 

@@ -113,7 +113,8 @@ impl From<LogError> for EngineError {
     fn from(error: LogError) -> Self {
         match error {
             LogError::Full(text) => Self::Full(text),
-            LogError::Corrupt(text) => Self::unreadable(text),
+            LogError::Corrupt(text) => Self::Corrupt(text),
+            LogError::UnsupportedVersion(text) => Self::UnsupportedVersion(text),
             LogError::Unavailable(text) => Self::Unavailable(text),
         }
     }

@@ -208,6 +208,9 @@ pub enum ConnectorError {
     /// The broker has no room. Holds the internal text.
     #[error("The service has no storage capacity for more messages. Please try again later.")]
     Full(String),
+    /// The broker has no room for each subscription's copy of a publish. Holds the internal text.
+    #[error("The service has no storage capacity for more messages. Please try again later.")]
+    FanOut(String),
     /// A fault of the server or its data. Holds the internal text.
     #[error("An internal error occurred.")]
     Internal(String),
@@ -240,7 +243,7 @@ impl ConnectorError {
     /// What happened inside, for the log only.
     pub fn internal(&self) -> Option<&str> {
         match self {
-            Self::Unavailable(text) | Self::Full(text) | Self::Internal(text) => Some(text),
+            Self::Unavailable(text) | Self::Full(text) | Self::FanOut(text) | Self::Internal(text) => Some(text),
             _ => None,
         }
     }
@@ -252,6 +255,7 @@ impl From<EngineError> for ConnectorError {
         match error {
             EngineError::Unavailable(text) => Self::Unavailable(text),
             EngineError::Full(text) => Self::Full(text),
+            EngineError::FanOut(text) => Self::FanOut(text),
             EngineError::Corrupt(text) => Self::Internal(text),
             EngineError::UnsupportedVersion(_) => Self::Internal(error.to_string()),
             EngineError::Gone | EngineError::Conflict(_) | EngineError::Stale => Self::Contended,

@@ -275,7 +275,7 @@ impl Publisher {
                     return Ok(None);
                 }
                 // A restore or an undo must not evict what is kept for an undo.
-                Err(error @ EngineError::Full(_)) if recipients.is_none() => {
+                Err(error) if error.is_full() && recipients.is_none() => {
                     if self.undo_cleanup.wait_for_kept_space(&topic.reference, *full_since.get_or_insert_with(Instant::now)).await
                     {
                         continue;

@@ -45,9 +45,11 @@ impl From<ConnectorError> for Failure {
         let status = match &error {
             ConnectorError::NotFound(_) => StatusCode::NOT_FOUND,
             ConnectorError::Exists(_) => StatusCode::CONFLICT,
-            ConnectorError::Unavailable(_) | ConnectorError::Full(_) | ConnectorError::Contended | ConnectorError::Closing => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            ConnectorError::Unavailable(_)
+            | ConnectorError::Full(_)
+            | ConnectorError::FanOut(_)
+            | ConnectorError::Contended
+            | ConnectorError::Closing => StatusCode::SERVICE_UNAVAILABLE,
             ConnectorError::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::BAD_REQUEST,
         };

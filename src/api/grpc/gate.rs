@@ -108,13 +108,11 @@ impl Gate {
 
         let rejection = match outcome {
             Err(QuotaError::Failed(error)) => return Err(status_of(error)),
-            Err(QuotaError::Exceeded(exceeded)) => match exceeded.quota().filter(|quota| is_publish && quota.is_storage()) {
-                Some(quota) => {
-                    let text = Box::pin(self.guard.explain_full(caller, exceeded.message(), quota, &resource)).await;
-                    quota_exceeded(text, quota.setting(), exceeded.value, project)
-                }
-                None => access_status(AccessError::Exceeded(exceeded)),
-            },
+            Err(QuotaError::Exceeded(exceeded)) if is_publish && exceeded.quota.is_storage() => {
+                let text = Box::pin(self.guard.explain_full(caller, exceeded.message(), exceeded.quota, &resource)).await;
+                quota_exceeded(text, exceeded.quota.setting(), exceeded.value, project)
+            }
+            Err(QuotaError::Exceeded(exceeded)) => access_status(AccessError::Exceeded(exceeded)),
             Ok(creating) if !is_publish => return Ok(creating),
             Ok(creating) => match self.guard.quotas().check_storage(&resource, None) {
                 Ok(()) => return Ok(creating),

@@ -41,7 +41,9 @@ impl PublisherService {
     /// The status of a failed publish. On a full broker it names the largest backlog, if the caller may see that name.
     async fn publish_failure(&self, request: &Request<()>, topic: &str, error: ConnectorError) -> Status {
         let names = match error {
-            ConnectorError::Full(_) => Vec::from_iter(self.connector.engine().largest_backlog().await),
+            ConnectorError::Full(_) | ConnectorError::FanOut(_) => {
+                Vec::from_iter(self.connector.engine().largest_backlog().await)
+            }
             _ => Vec::new(),
         };
         let status = status_of(error);

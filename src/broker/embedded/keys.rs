@@ -70,7 +70,7 @@ pub fn decode_record(header: &[u8]) -> Result<(Op, Option<Recorded>), LogError> 
         (Op::Use { now_ms, queue: snapshot }, (super::op::CLOSE_SNAPSHOT_FORMAT, [])) => {
             Ok((Op::CloseSnapshot { now_ms, snapshot }, None))
         }
-        (_, (format, _)) => Err(LogError::Unavailable(format!("unsupported version: the log has a record of format {format}"))),
+        (_, (format, _)) => Err(LogError::UnsupportedVersion(format!("the log has a record of format {format}"))),
     }
 }
 

@@ -109,7 +109,8 @@ impl Log {
     /// prevent the start: [`read_each`](Self::read_each) reports it.
     ///
     /// # Errors
-    /// [`LogError::Corrupt`] when something that was durable can't be read back, files are missing or of a newer format;
+    /// [`LogError::Corrupt`] when something that was durable can't be read back or files are missing;
+    /// [`LogError::UnsupportedVersion`] for a newer format;
     /// [`LogError::Unavailable`] when the directory can't be used, an option is out of range or another process has the log;
     /// whatever `visit` answers.
     pub(crate) fn open_on(

@@ -11,6 +11,9 @@ pub enum EngineError {
     /// There is no room for more messages (disk full, Redis out of memory). Nothing changed.
     #[error("broker full: {0}")]
     Full(String),
+    /// An append does not fit once it is copied to each subscription, although a smaller one may. Nothing changed.
+    #[error("broker full: {0}")]
+    FanOut(String),
     /// The topic, queue or snapshot of this name and incarnation does not exist.
     #[error("no such topic, queue or snapshot")]
     Gone,
@@ -30,18 +33,11 @@ pub enum EngineError {
 }
 
 impl EngineError {
-    /// Occurs in the text of [`Full`](Self::Full) if a publish is too large once it is copied to each subscription.
-    pub(crate) const FAN_OUT_CAUSE: &str = "the copies for the topic's subscriptions";
     /// Occurs in the text of [`Unavailable`](Self::Unavailable) if another process has locked the data directory.
     pub(crate) const DIRECTORY_IN_USE: &str = " is in use by ";
-    /// The embedded log's error has no variant for an unsupported version, and starts the text of `Corrupt` with this instead.
-    pub(crate) const UNSUPPORTED_VERSION: &str = "unsupported version: ";
 
-    /// Converts the text of that error's `Corrupt`.
-    pub(crate) fn unreadable(text: String) -> Self {
-        match text.strip_prefix(Self::UNSUPPORTED_VERSION) {
-            Some(detail) => Self::UnsupportedVersion(detail.to_owned()),
-            None => Self::Corrupt(text),
-        }
+    /// Whether the call failed for lack of space, of either kind.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self, Self::Full(_) | Self::FanOut(_))
     }
 }

@@ -79,7 +79,8 @@ impl Publishing {
         }
 
         match ticket.await {
-            Err(EngineError::Full(reason)) => Err(Box::pin(self.explain_full(reason)).await),
+            Err(EngineError::Full(reason)) => Err(EngineError::Full(Box::pin(self.explain_full(reason)).await)),
+            Err(EngineError::FanOut(reason)) => Err(EngineError::FanOut(Box::pin(self.explain_full(reason)).await)),
             result => result,
         }
     }

@@ -182,7 +182,7 @@ impl Delivery {
                 }
                 // Another task or node is forwarding them, or they wait for memory.
                 Ok(Forwarded::Nothing | Forwarded::NoMemory(..)) => backoff.wait().await,
-                Ok(Forwarded::OverQuota) | Err(ConnectorError::Full(_)) => {
+                Ok(Forwarded::OverQuota) | Err(ConnectorError::Full(_) | ConnectorError::FanOut(_)) => {
                     return Err(ConnectorError::DeadLettersNeedSpace { name: name.to_string(), count: pending });
                 }
                 Err(error) => return Err(error),

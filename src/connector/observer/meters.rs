@@ -230,6 +230,7 @@ impl TopicMeter {
         match error {
             ConnectorError::Unavailable(_)
             | ConnectorError::Full(_)
+            | ConnectorError::FanOut(_)
             | ConnectorError::Internal(_)
             | ConnectorError::Contended
             | ConnectorError::Closing => {

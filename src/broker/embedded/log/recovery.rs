@@ -19,7 +19,6 @@ use super::{
     watermark::Watermark,
     window::Window,
 };
-use crate::broker::EngineError;
 
 /// A log after recovery.
 pub(super) struct Recovered {
@@ -64,7 +63,7 @@ fn failed(directory: &Directory) -> impl Fn(io::Error) -> LogError {
 
 fn unsupported(segment: &Segment, format: u32, advice: &str) -> LogError {
     let detail = format!("{} has format {format}, and this release reads formats up to {VERSION}{advice}", segment.display());
-    LogError::Corrupt(EngineError::UnsupportedVersion(detail).to_string())
+    LogError::UnsupportedVersion(detail)
 }
 
 struct Scan<'a> {

@@ -102,9 +102,12 @@ pub(crate) enum LogError {
     /// Only the reserve is left, or not even that, or the record does not fit into a segment. Nothing was appended.
     #[error("{0}")]
     Full(String),
-    /// What is stored is not what was written, is not all there, or has a newer format. Names the file and the offset.
+    /// What is stored is not what was written, or is not all there. Names the file and the offset.
     #[error("{0}")]
     Corrupt(String),
+    /// What is stored has the format of a later release.
+    #[error("unsupported version: {0}")]
+    UnsupportedVersion(String),
     /// The log can't be opened, or can't write at the moment or any more. A refused append changed nothing; a record
     /// whose wait ended like this may still get through.
     #[error("{0}")]

@@ -33,7 +33,7 @@ impl From<Failure> for EngineError {
             Failure::Refused(code, text) => match code.as_str() {
                 "LLGONE" => Self::Gone,
                 "LLCORRUPT" => Self::Corrupt(text),
-                "LLFULL" => Self::Full(text),
+                "LLFULL" => Self::FanOut(text),
                 "LLSTALE" => Self::Stale,
                 "LLCONFLICT" => Self::Conflict(text.trim().parse().unwrap_or(0)),
                 "LLFORMAT" => {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::Publishing;
 use crate::broker::{
-    EngineError, Metric, MetricValue,
+    Metric, MetricValue,
     redis::{codec::Reader, keys, keys::queue_of},
 };
 
@@ -52,8 +52,8 @@ impl Fullness {
 }
 
 impl Publishing {
-    /// The error for a publish that Redis had no memory for.
-    pub(super) async fn explain_full(&self, reason: String) -> EngineError {
+    /// Adds the largest backlog to the reason why Redis had no memory for a publish.
+    pub(super) async fn explain_full(&self, reason: String) -> String {
         *self.fullness.rejected_at.lock() = Some(Instant::now());
         let mut largest = self.fullness.largest.lock().await;
         if largest.as_ref().is_none_or(|(at, _)| at.elapsed() >= SEARCH_INTERVAL) {
@@ -70,9 +70,9 @@ impl Publishing {
         }
         match &*largest {
             Some((_, Some((bytes, subscription)))) => {
-                EngineError::Full(format!("{reason}; the largest backlog is in {subscription} ({bytes} bytes)"))
+                format!("{reason}; the largest backlog is in {subscription} ({bytes} bytes)")
             }
-            _ => EngineError::Full(reason),
+            _ => reason,
         }
     }
 

@@ -130,7 +130,7 @@ async fn a_publish_whose_copies_do_not_fit_is_rejected_whole() {
     set_maxmemory(&server, limit);
 
     let rejected = rig.append(vec![EncodedMessage::encode(&vec![0; 1_000_000], [], "")], Vec::new()).await;
-    assert!(matches!(&rejected, Err(EngineError::Full(reason)) if reason.contains(EngineError::FAN_OUT_CAUSE)), "{rejected:?}");
+    assert!(matches!(&rejected, Err(EngineError::FanOut(_))), "{rejected:?}");
     assert_eq!(server.payloads().len(), 0);
 
     rig.publish(&[&"x".repeat(200_000)]).await;

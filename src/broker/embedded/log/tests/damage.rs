@@ -197,9 +197,10 @@ fn a_segment_of_a_newer_format_is_refused_with_both_versions() {
     let mut bytes = fs::read(&path).unwrap();
     bytes[8] = 3;
     fs::write(&path, bytes).unwrap();
-    let text = damage(open_after(options(directory.path()), 0));
+    let Err(LogError::UnsupportedVersion(text)) = open_after(options(directory.path()), 0) else {
+        panic!("not rejected as newer")
+    };
     assert!(text.contains("has format 3, and this release reads formats up to 2"), "{text}");
-    assert!(matches!(LogError::Corrupt(text).into(), crate::broker::EngineError::UnsupportedVersion(_)));
 }
 
 #[test]
