@@ -4,7 +4,10 @@ use std::{path::Path, sync::Arc};
 
 use super::{
     Engine, EngineError, Guarantee,
-    common::durability,
+    common::{
+        durability,
+        url_file::{BrokerUrl, UrlFile},
+    },
     embedded::{self, Embedded},
     engine::verification::{Mode, Verification},
     postgres::{self, Postgres},
@@ -47,8 +50,8 @@ pub(crate) struct Options {
 pub(crate) enum Location<'u> {
     Embedded(&'u Path),
     Memory,
-    Redis(&'u str),
-    Postgres(&'u str),
+    Redis(BrokerUrl<'u>),
+    Postgres(BrokerUrl<'u>),
 }
 
 impl<'u> Location<'u> {
@@ -61,14 +64,23 @@ impl<'u> Location<'u> {
             return (!path.is_empty()).then(|| Self::Embedded(Path::new(path)));
         }
         if postgres::is_keyword_string(url) {
-            return Some(Self::Postgres(url));
+            return Some(Self::Postgres(url.into()));
         }
         let (scheme, rest) = url.split_once("://")?;
         if matches!(scheme, "postgres" | "postgresql") {
-            return Some(Self::Postgres(url));
+            return Some(Self::Postgres(url.into()));
         }
         let host = rest.split(['/', '?']).next().unwrap_or_default();
-        (is_redis_scheme(scheme) && !host.is_empty() && !rest.contains(' ')).then_some(Self::Redis(url))
+        (is_redis_scheme(scheme) && !host.is_empty() && !rest.contains(' ')).then_some(Self::Redis(url.into()))
+    }
+
+    /// Makes new connections take their credentials from a file.
+    pub(crate) fn following(self, file: Option<&'u UrlFile>) -> Self {
+        match self {
+            Self::Redis(url) => Self::Redis(BrokerUrl { file, ..url }),
+            Self::Postgres(url) => Self::Postgres(BrokerUrl { file, ..url }),
+            Self::Embedded(_) | Self::Memory => self,
+        }
     }
 
     /// Whether the data is in another process, which may have replicas and may be unreachable for a while.

@@ -56,7 +56,7 @@ use super::{
     EngineError, Event, Expect, Filter, Guarantee, Health, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
     PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
-    common::outages::Outages,
+    common::{outages::Outages, url_file::BrokerUrl},
     engine::{
         bulk::Bulk,
         outbox::Outbox,
@@ -79,7 +79,7 @@ pub struct Options {
 }
 
 /// Validates a URL and reads the files that it names.
-pub fn check_url(url: &str) -> Result<(), String> {
+pub fn check_url(url: BrokerUrl<'_>) -> Result<(), String> {
     check_files(&Url::parse(url)?)
 }
 
@@ -98,7 +98,7 @@ pub struct Postgres {
 
 impl Postgres {
     /// Connects, checks the durability settings and migrates the schema.
-    pub async fn open_if_durable(url: &str, options: Options) -> Result<Arc<Self>, EngineError> {
+    pub async fn open_if_durable(url: BrokerUrl<'_>, options: Options) -> Result<Arc<Self>, EngineError> {
         let broker = Self::new(url, options, false)?;
         let database = &broker.node.database;
         let is_first = acceptance::check(&database.server, &*database.get().await?).await?;
@@ -113,13 +113,13 @@ impl Postgres {
     /// The same on a server that [`acceptance`] may reject.
     #[cfg(test)]
     pub async fn open(url: &str, options: Options) -> Result<Arc<Self>, EngineError> {
-        let broker = Self::new(url, options, false)?;
+        let broker = Self::new(url.into(), options, false)?;
         broker.node.start().await?;
         Ok(Arc::new(broker))
     }
 
     /// Connects for records, statistics, peeks and exports only. It migrates nothing and starts no task.
-    pub(crate) async fn open_read_only(url: &str) -> Result<Arc<Self>, EngineError> {
+    pub(crate) async fn open_read_only(url: BrokerUrl<'_>) -> Result<Arc<Self>, EngineError> {
         let broker = Self::new(url, Options::default(), true)?;
         broker.node.database.server.only_reads.store(true, Relaxed);
         let connection = broker.node.database.get().await?;
@@ -129,7 +129,7 @@ impl Postgres {
         Ok(Arc::new(broker))
     }
 
-    fn new(url: &str, options: Options, is_read_only: bool) -> Result<Self, EngineError> {
+    fn new(url: BrokerUrl<'_>, options: Options, is_read_only: bool) -> Result<Self, EngineError> {
         let url = Url::parse(url).map_err(EngineError::Unavailable)?;
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, MAX_THREADS);
         let runtime = runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("postgres").enable_all().build();

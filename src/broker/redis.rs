@@ -55,7 +55,7 @@ use super::{
     EngineError, Event, Expect, Filter, Health, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
     PeekRequest, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
-    common::{durability::Probed, outages::Outages},
+    common::{durability::Probed, outages::Outages, url_file::BrokerUrl},
     engine::{
         Wanted,
         bulk::Bulk,
@@ -74,17 +74,17 @@ pub(crate) use verify::verify;
 ///
 /// # Errors
 /// What is wrong with it, without its password.
-pub(crate) fn check_url(url: &str) -> Result<(), String> {
+pub(crate) fn check_url(url: BrokerUrl<'_>) -> Result<(), String> {
     Address::parse(url)?.tls.filter(address::Tls::names_files).map_or(Ok(()), |tls| tls.config().map(drop))
 }
 
 /// Reads the guarantee that a node would give on these servers, without writing to them.
-pub(crate) async fn probe(url: &str, durability: Durability) -> Result<Probed, EngineError> {
+pub(crate) async fn probe(url: BrokerUrl<'_>, durability: Durability) -> Result<Probed, EngineError> {
     Shards::probe(Address::parse(url).map_err(EngineError::Unavailable)?, durability).await
 }
 
 /// Makes a store of an earlier release share payloads, after which that release cannot use it.
-pub(crate) async fn enable_sharing(url: &str, options: Options) -> Result<(), EngineError> {
+pub(crate) async fn enable_sharing(url: BrokerUrl<'_>, options: Options) -> Result<(), EngineError> {
     let node = Node::connect(url, options, mpsc::unbounded_channel().0).await?;
     let result = node.catalog.enable_sharing().await;
     node.executor.shards.close();
@@ -114,11 +114,11 @@ impl Redis {
     /// [`Unavailable`](super::BrokerError::Unavailable) if the URL is invalid, nothing responds, or the servers lack the requested
     /// durability; [`UnsupportedVersion`](super::BrokerError::UnsupportedVersion) if they hold the data of a later release.
     pub async fn open(url: &str, options: Options) -> Result<Arc<dyn super::Broker>, super::BrokerError> {
-        Ok(Self::start_if_durable(url, options).await?)
+        Ok(Self::start_if_durable(url.into(), options).await?)
     }
 
     /// Connects to the servers that a URL names, checks them and starts the background tasks.
-    pub(crate) async fn start_if_durable(url: &str, options: Options) -> Result<Arc<Self>, EngineError> {
+    pub(crate) async fn start_if_durable(url: BrokerUrl<'_>, options: Options) -> Result<Arc<Self>, EngineError> {
         let (told, happened) = mpsc::unbounded_channel();
         let node = Node::connect(url, options, told).await?;
         node.executor.shards.check_persistence()?;
@@ -129,7 +129,7 @@ impl Redis {
     #[cfg(test)]
     pub(crate) async fn start(url: &str, options: Options) -> Result<Arc<Self>, EngineError> {
         let (told, happened) = mpsc::unbounded_channel();
-        Self::run(Node::connect(url, options, told).await?, happened).await
+        Self::run(Node::connect(url.into(), options, told).await?, happened).await
     }
 
     async fn run(node: Arc<Node>, happened: mpsc::UnboundedReceiver<connection::Happened>) -> Result<Arc<Self>, EngineError> {

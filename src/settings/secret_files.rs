@@ -26,6 +26,9 @@ impl Effective {
         if url_origin < file_origin || !self.config.broker.engine().is_external() {
             self.config.broker.address = url;
         }
+        if let BrokerAddress::Redis(url) | BrokerAddress::Postgres(url) = &self.config.broker.address {
+            self.config.broker.followed_file = url_file::UrlFile::new(path, url, &text);
+        }
         Ok(())
     }
 }

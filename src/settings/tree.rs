@@ -12,7 +12,7 @@ use std::{
 use super::{Bind, BrokerAddress, Durability, LogFormat, PreloadList, PreloadMode};
 use crate::{
     auth::{AuthConfig, Mode, sign_on::SignOnSettings},
-    broker::factory::{self, Location},
+    broker::factory::{self, Location, url_file::UrlFile},
     budget,
     connector::{ConnectorConfig, Scope},
     model::TopicName,
@@ -88,14 +88,8 @@ impl Config {
         }
     }
 
-    /// Registers the file of the broker's URL, and sets the process's memory limit. Must be called before a broker is opened.
+    /// Sets the process's memory limit. Must be called before a broker is opened.
     pub fn apply_to_process(&self) {
-        if let BrokerAddress::Redis(url) | BrokerAddress::Postgres(url) = &self.broker.address
-            && !self.broker.url_file.as_os_str().is_empty()
-        {
-            factory::url_file::follow(url, &self.broker.url_file);
-        }
-
         // A node without this setting leaves the limit that another node of the process has set.
         if self.memory_limit > 0 {
             budget::limit::configure(self.memory_limit);
@@ -172,6 +166,8 @@ impl Default for AdminConfig {
 pub(crate) struct BrokerConfig {
     pub address: BrokerAddress,
     pub url_file: PathBuf,
+    /// That file once it has been read, if it can be read again.
+    pub followed_file: Option<UrlFile>,
     /// The data directory that must move to this broker before a node serves it; empty if there is none.
     pub move_from: PathBuf,
     /// `None` leaves the choice to the engine.
@@ -182,7 +178,7 @@ pub(crate) struct BrokerConfig {
 
 impl BrokerConfig {
     pub fn engine(&self) -> Location<'_> {
-        self.address.engine()
+        self.address.engine().following(self.followed_file.as_ref())
     }
 }
 
@@ -191,6 +187,7 @@ impl Default for BrokerConfig {
         Self {
             address: BrokerAddress::Embedded("./data".into()),
             url_file: PathBuf::new(),
+            followed_file: None,
             move_from: PathBuf::new(),
             durability: None,
             ignored_choice: None,

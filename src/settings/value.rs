@@ -331,8 +331,8 @@ impl BrokerAddress {
         match self {
             Self::Embedded(path) => Location::Embedded(path),
             Self::Memory => Location::Memory,
-            Self::Redis(url) => Location::Redis(url),
-            Self::Postgres(url) => Location::Postgres(url),
+            Self::Redis(url) => Location::Redis(url.into()),
+            Self::Postgres(url) => Location::Postgres(url.into()),
         }
     }
 }
@@ -342,8 +342,8 @@ impl From<Location<'_>> for BrokerAddress {
         match location {
             Location::Embedded(path) => Self::Embedded(path.into()),
             Location::Memory => Self::Memory,
-            Location::Redis(url) => Self::Redis(url.into()),
-            Location::Postgres(url) => Self::Postgres(url.into()),
+            Location::Redis(url) => Self::Redis(url.text.into()),
+            Location::Postgres(url) => Self::Postgres(url.text.into()),
         }
     }
 }

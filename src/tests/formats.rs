@@ -76,7 +76,7 @@ async fn open(directory: &Path, redis_url: Option<&str>) -> Store<InProcess> {
         let broker: Arc<dyn Engine> = match redis_url {
             Some(url) => {
                 let options = redis::Options { set_clock: Some(clock), ..Default::default() };
-                redis::Redis::start_if_durable(url, options).await.unwrap()
+                redis::Redis::start_if_durable(url.into(), options).await.unwrap()
             }
             None => {
                 let options = LogOptions::on_disk(directory.join("data").as_path(), Durability::None);
@@ -170,7 +170,7 @@ async fn cluster_from_dumps(directory: &Path) -> [Redis; 3] {
 }
 
 async fn needs_no_repair(url: &str) {
-    assert_eq!(redis::verify(url, Default::default(), Mode::Repair).await.unwrap().problems, []);
+    assert_eq!(redis::verify(url.into(), Default::default(), Mode::Repair).await.unwrap().problems, []);
 }
 
 #[tokio::test]

@@ -1,27 +1,57 @@
 //! `BROKER_URL_FILE`: a file with the broker's URL, from which every new connection takes its user and password.
-//!
-//! Each file is registered under its URL, because the public settings and constructors carry only the URL.
 
 use std::{
+    fmt,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
-use parking_lot::Mutex;
+use crate::util::text_file::{self, reload_status::FileKind, reloaded::Reloaded};
 
-use crate::util::text_file;
+/// Credentials are not sent to a server that they were not issued for.
+pub(crate) const OTHER_SERVER: &str = "the URL names another server, which requires a restart";
 
-static FOLLOWED: Mutex<Vec<Arc<Followed>>> = Mutex::new(Vec::new());
+/// The URL that a node was started with, and the file that has its later versions.
+#[derive(Clone, Copy)]
+pub(crate) struct BrokerUrl<'u> {
+    pub text: &'u str,
+    pub file: Option<&'u UrlFile>,
+}
 
-struct Followed {
-    /// The URL that the node was started with.
-    url: String,
+impl<'u, T: AsRef<str> + ?Sized> From<&'u T> for BrokerUrl<'u> {
+    fn from(text: &'u T) -> Self {
+        Self { text: text.as_ref(), file: None }
+    }
+}
+
+impl BrokerUrl<'_> {
+    /// What `parse` finds in the current version of the URL: the contents of its file, or the URL itself if it has none.
+    pub fn reloaded<T: Clone + Send + 'static>(
+        self,
+        initial: T,
+        parse: impl Fn(&str) -> Result<T, String> + Send + Sync + 'static,
+    ) -> Reloaded<T> {
+        let (text, file) = (self.text.to_owned(), self.file.cloned());
+        Reloaded::new(FileKind::BrokerUrl, initial, move || {
+            let Some(file) = &file else { return parse(&text) };
+            let parsed = file.current().and_then(|text| parse(&text));
+            parsed.map_err(|error| format!("BROKER_URL_FILE {}: {error}", file.path.display()))
+        })
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct UrlFile {
     path: PathBuf,
-    /// Parameters that `url` adds to the URL in the file, as the Helm chart does. They apply to every version of the file.
+    /// Parameters that the node's URL adds to the URL in the file, as the Helm chart does. They apply to every version of the file.
     added_query: Option<String>,
 }
 
-impl Followed {
+impl UrlFile {
+    /// The file of `url`, which has the URL `in_file` now. `None` for a pipe, which can be read only once.
+    pub fn new(path: &Path, url: &str, in_file: &str) -> Option<Self> {
+        path.is_file().then(|| Self { path: path.to_owned(), added_query: added_query(url, in_file) })
+    }
+
     fn current(&self) -> Result<String, String> {
         let text = read(&self.path)?;
         Ok(match &self.added_query {
@@ -31,20 +61,11 @@ impl Followed {
     }
 }
 
-/// Credentials are not sent to a server that they were not issued for.
-pub(crate) const OTHER_SERVER: &str = "the URL names another server, which requires a restart";
-
-/// Makes connections to `url` take their credentials from the file, in place of any earlier one.
-pub(crate) fn follow(url: &str, path: &Path) {
-    // A pipe can be read only once.
-    if path.is_file() && followed(url).is_none_or(|file| file.path != path) {
-        let added_query = read(path).ok().and_then(|text| added_query(url, &text));
-        FOLLOWED.lock().push(Arc::new(Followed { url: url.to_owned(), path: path.to_owned(), added_query }));
+/// Omits the parameters, which may contain a password.
+impl fmt::Debug for UrlFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.path, f)
     }
-}
-
-fn followed(url: &str) -> Option<Arc<Followed>> {
-    FOLLOWED.lock().iter().rfind(|file| file.url == url).cloned()
 }
 
 /// The credentials may differ, because Kubernetes updates a container's variables and its files at different times.
@@ -73,12 +94,6 @@ pub(crate) fn read(path: &Path) -> Result<String, String> {
     Ok(url)
 }
 
-/// Parses the current version of `url`: the contents of its file, or `url` itself if it has none.
-pub(crate) fn parse_current<T>(url: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<T, String> {
-    let Some(file) = followed(url) else { return parse(url) };
-    file.current().and_then(|text| parse(&text)).map_err(|error| format!("BROKER_URL_FILE {}: {error}", file.path.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,13 +101,12 @@ mod tests {
     #[test]
     fn each_url_follows_its_own_file() {
         let directory = tempfile::tempdir().unwrap();
-        for host in ["first.invalid", "second.invalid"] {
-            let path = directory.path().join(host);
-            let [url, rotated] = ["old", "new"].map(|password| format!("redis://:{password}@{host}"));
-            std::fs::write(&path, &rotated).unwrap();
+        let (path, text) = (directory.path().join("url"), "redis://:old@host.invalid?db=1");
+        std::fs::write(&path, "redis://:new@host.invalid").unwrap();
+        let file = UrlFile::new(&path, text, "redis://:old@host.invalid").unwrap();
 
-            follow(&url, &path);
-            assert_eq!(parse_current(&url, |text| Ok(text.to_owned())), Ok(rotated));
-        }
+        let current = |file| BrokerUrl { text, file }.reloaded(String::new(), |text| Ok(text.to_owned())).current();
+        assert_eq!(current(Some(&file)), "redis://:new@host.invalid?db=1");
+        assert_eq!(current(None), text);
     }
 }

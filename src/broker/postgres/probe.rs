@@ -9,10 +9,13 @@ use super::{
     database::{Database, Server, connection::Connection, durability::Durability, url::Url},
     migrations,
 };
-use crate::broker::{EngineError, Guarantee, common::durability::Probed};
+use crate::broker::{
+    EngineError, Guarantee,
+    common::{durability::Probed, url_file::BrokerUrl},
+};
 
 /// Connects, and reports the effective durability or why a node would reject the server.
-pub(crate) async fn probe(url: &str, durability: Durability) -> Result<Probed, EngineError> {
+pub(crate) async fn probe(url: BrokerUrl<'_>, durability: Durability) -> Result<Probed, EngineError> {
     let database = Database::new(Url::parse(url).map_err(EngineError::Unavailable)?, durability, Handle::current())?;
     let connection = match database.get().await {
         Err(error) if is_rejected(&database.server) => return Ok(Probed::Unsuitable(error)),

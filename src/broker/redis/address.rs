@@ -13,9 +13,9 @@ use redis::RedisConnectionInfo;
 use rustls::{ClientConfig, pki_types::ServerName};
 
 use crate::{
-    broker::common::url_file,
+    broker::common::url_file::{self, BrokerUrl},
     tls::{self, Trust},
-    util::text_file::{reload_status::FileKind, reloaded::Reloaded},
+    util::text_file::reloaded::Reloaded,
 };
 
 const DEFAULT_PORT: u16 = 6379;
@@ -144,22 +144,22 @@ impl Address {
     ///
     /// # Errors
     /// What is wrong with it; the password is never repeated.
-    pub fn parse(url: &str) -> Result<Self, String> {
-        Self::parse_with_credentials(url).map(|(address, _)| address)
+    pub fn parse<'u>(url: impl Into<BrokerUrl<'u>>) -> Result<Self, String> {
+        Self::parse_with_credentials(url.into()).map(|(address, _)| address)
     }
 
     /// Also returns the credentials that are written in this URL.
-    fn parse_with_credentials(url: &str) -> Result<(Self, Credentials), String> {
+    fn parse_with_credentials(url: BrokerUrl<'_>) -> Result<(Self, Credentials), String> {
         Self::parse_parts(url).map_err(|error| match error.find('\'').zip(error.rfind('\'')) {
-            Some((start, end)) if may_misplace_password(url) => {
+            Some((start, end)) if may_misplace_password(url.text) => {
                 format!("{}'***'{}; special characters in a password must be percent-encoded", &error[..start], &error[end + 1..])
             }
             _ => error,
         })
     }
 
-    fn parse_parts(url: &str) -> Result<(Self, Credentials), String> {
-        let (scheme, rest) = url.split_once("://").ok_or_else(|| "no scheme".to_owned())?;
+    fn parse_parts(url: BrokerUrl<'_>) -> Result<(Self, Credentials), String> {
+        let (scheme, rest) = url.text.split_once("://").ok_or_else(|| "no scheme".to_owned())?;
         let (base, kind) = scheme.split_once('+').unwrap_or((scheme, ""));
         let tls = match base {
             "redis" | "valkey" => false,
@@ -222,7 +222,7 @@ impl Address {
         }
 
         let written = Credentials { username, password, sentinel_user, sentinel_password };
-        let credentials = Arc::new(written.clone().reloaded(url.to_owned(), endpoints.clone()));
+        let credentials = Arc::new(written.clone().reloaded(url, endpoints.clone()));
         let tls = tls.then_some(files);
         Ok((Self { arrangement, endpoints, database: database.into(), tls, has_managed_persistence, credentials }, written))
     }
@@ -241,13 +241,13 @@ impl Address {
 }
 
 impl Credentials {
-    fn reloaded(self, url: String, endpoints: Vec<Endpoint>) -> Reloaded<Self> {
+    fn reloaded(self, url: BrokerUrl<'_>, endpoints: Vec<Endpoint>) -> Reloaded<Self> {
         let parse = move |text: &str| {
-            let (address, credentials) = Address::parse_with_credentials(text)?;
+            let (address, credentials) = Address::parse_with_credentials(text.into())?;
             let is_same_broker = address.endpoints.iter().any(|endpoint| endpoints.contains(endpoint));
             if is_same_broker { Ok(credentials) } else { Err(url_file::OTHER_SERVER.to_owned()) }
         };
-        Reloaded::new(FileKind::BrokerUrl, self, move || url_file::parse_current(&url, &parse))
+        url.reloaded(self, parse)
     }
 }
 

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::broker::{
     EngineError, TopicRef,
+    common::url_file::BrokerUrl,
     engine::bulk::{BATCH_BYTES, Bulk, Export, Import, Load, Scope, check_fit},
 };
 
@@ -34,7 +35,7 @@ fn memory(info: &str) -> (u64, u64) {
 
 impl Redis {
     /// Connects for records and exports only. It does not register as a node, and starts no timers, compaction or recovery.
-    pub(crate) async fn open_read_only(url: &str) -> Result<Arc<Self>, EngineError> {
+    pub(crate) async fn open_read_only(url: BrokerUrl<'_>) -> Result<Arc<Self>, EngineError> {
         Ok(Arc::new(Self { node: Node::connect_to_read(url).await? }))
     }
 }

@@ -11,7 +11,7 @@ use super::{
     keys::queue_of,
     node::Node,
 };
-use crate::broker::EngineError;
+use crate::broker::{EngineError, common::url_file::BrokerUrl};
 
 type KeyName = fn(&str) -> String;
 
@@ -38,7 +38,7 @@ const MAX_LEASES: usize = 50;
 ///
 /// # Errors
 /// [`EngineError::Gone`] when there is none of this name, otherwise what keeps the servers from being read.
-pub(crate) async fn describe_subscription(url: &str, subscription: &str) -> Result<String, EngineError> {
+pub(crate) async fn describe_subscription(url: BrokerUrl<'_>, subscription: &str) -> Result<String, EngineError> {
     let node = Node::connect_to_read(url).await?;
     let mut out = String::new();
     for key in keys_of(&node, subscription).await? {

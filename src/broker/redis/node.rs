@@ -19,7 +19,7 @@ use super::{
     queues::Queues,
     seeking::Seeking,
 };
-use crate::broker::EngineError;
+use crate::broker::{EngineError, common::url_file::BrokerUrl};
 
 pub struct Node {
     pub executor: Arc<Executor>,
@@ -35,7 +35,7 @@ pub struct Node {
 impl Node {
     /// Connects and checks the stored format. Starts no maintenance, and writes no key.
     pub async fn connect(
-        url: &str,
+        url: BrokerUrl<'_>,
         options: Options,
         happened: mpsc::UnboundedSender<Happened>,
     ) -> Result<Arc<Self>, EngineError> {
@@ -50,7 +50,7 @@ impl Node {
         Ok(node)
     }
 
-    pub async fn connect_to_read(url: &str) -> Result<Arc<Self>, EngineError> {
+    pub async fn connect_to_read(url: BrokerUrl<'_>) -> Result<Arc<Self>, EngineError> {
         Self::connect(url, Options { durability: Durability::None, ..Options::default() }, mpsc::unbounded_channel().0).await
     }
 

@@ -16,10 +16,11 @@ use self::{owners::Owners, resource::Check};
 use super::{Options, node::Node};
 use crate::broker::{
     EngineError,
+    common::url_file::BrokerUrl,
     engine::verification::{Mode, Problem, Verification},
 };
 
-pub(crate) async fn verify(url: &str, options: Options, mode: Mode) -> Result<Verification, EngineError> {
+pub(crate) async fn verify(url: BrokerUrl<'_>, options: Options, mode: Mode) -> Result<Verification, EngineError> {
     let node = match mode {
         Mode::Verify => Node::connect_to_read(url).await?,
         Mode::Repair | Mode::RepairSnapshots => Node::connect(url, options, mpsc::unbounded_channel().0).await?,

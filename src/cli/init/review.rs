@@ -186,7 +186,7 @@ fn validated(loaded: Result<settings::Effective, Vec<Wrong>>, source: &Path) -> 
     if let BrokerAddress::Redis(url) | BrokerAddress::Postgres(url) = &mut config.broker.address {
         *url = without_files(url);
     }
-    config.broker.engine().check_url().map_err(|why| invalid(app::Error::BrokerUrl(why).to_string()))?;
+    config.broker.address.engine().check_url().map_err(|why| invalid(app::Error::BrokerUrl(why).to_string()))?;
 
     for (setting, path, file) in
         [("AUTH_POLICY_FILE", &config.auth.policy_file, POLICY), ("AUTH_KEYS_FILE", &config.auth.keys_file, KEYS)]

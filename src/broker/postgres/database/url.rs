@@ -12,7 +12,10 @@ use tokio_postgres::Config;
 pub use self::syntax::is_keyword_string;
 use self::{defaults::Environment, login::Login};
 use super::{describe, tls::TlsOptions};
-use crate::util::text_file::{self, reloaded::Reloaded};
+use crate::{
+    broker::common::url_file::BrokerUrl,
+    util::text_file::{self, reloaded::Reloaded},
+};
 
 const DEFAULT_PORT: u16 = 5432;
 const DEFAULT_SCHEMA: &str = "landline";
@@ -76,9 +79,10 @@ pub type Parameters = BTreeMap<String, String>;
 
 impl Url {
     /// Errors never quote the part of the URL that may contain a password.
-    pub fn parse(url: &str) -> Result<Self, String> {
-        let mut parsed = Self::parse_in(url, &defaults::process_environment)?;
-        parsed.login = Some(Login::reloaded(url.to_owned(), &parsed));
+    pub fn parse<'u>(url: impl Into<BrokerUrl<'u>>) -> Result<Self, String> {
+        let url = url.into();
+        let mut parsed = Self::parse_in(url.text, &defaults::process_environment)?;
+        parsed.login = Some(Login::reloaded(url, &parsed));
         Ok(parsed)
     }
 

@@ -154,7 +154,8 @@ async fn an_asynchronous_standby_is_reported_and_its_promotion_harms_no_later_me
     let mut cluster = Cluster::start(false).await;
     let mut rig = Rig::on(&cluster.url()).await;
     assert_mentions(&rig.broker.guarantee().risks.concat(), "a failover can lose confirmed messages");
-    let managed = crate::broker::postgres::probe(&format!("{}?failover=managed", cluster.url()), Durability::AsConfigured).await;
+    let managed_url = format!("{}?failover=managed", cluster.url());
+    let managed = crate::broker::postgres::probe(managed_url.as_str().into(), Durability::AsConfigured).await;
     let Ok(crate::broker::common::durability::Probed::Suitable(guarantee)) = managed else { panic!("the server is rejected") };
     assert_eq!((guarantee.replicas, guarantee.risks), (0, Vec::new()));
 

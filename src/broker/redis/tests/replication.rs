@@ -31,11 +31,12 @@ fn url_without_config(server: &Server) -> String {
 }
 
 async fn guarantee(url: &str, durability: Durability) -> Result<Guarantee, String> {
-    let probed = probe(url, durability).await.and_then(|probed| match probed {
+    let probed = probe(url.into(), durability).await.and_then(|probed| match probed {
         Probed::Suitable(guarantee) => Ok(guarantee),
         Probed::Unsuitable(error) => Err(error),
     });
-    let started = Redis::start_if_durable(url, Options { durability, ..Options::default() }).await.map(|node| node.guarantee());
+    let started =
+        Redis::start_if_durable(url.into(), Options { durability, ..Options::default() }).await.map(|node| node.guarantee());
     assert_eq!(probed, started);
     started.map_err(|error| error.to_string())
 }

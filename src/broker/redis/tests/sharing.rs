@@ -183,7 +183,7 @@ async fn an_existing_store_shares_only_after_an_explicit_step() {
 async fn sharing_is_not_enabled_in_a_database_without_data() {
     let server = Server::start(&[]);
 
-    let refusal = enable_sharing(&server.url(1), Options::default()).await.unwrap_err().to_string();
+    let refusal = enable_sharing(server.url(1).as_str().into(), Options::default()).await.unwrap_err().to_string();
 
     assert!(refusal.contains("no Landline data"), "{refusal}");
     assert!(!server.command::<bool>(1, &["EXISTS", CATALOG]));

@@ -4,8 +4,8 @@ use parking_lot::Mutex;
 
 use super::{DEFAULT_SCHEMA, Url, defaults, hosts, parameters};
 use crate::{
-    broker::common::url_file,
-    util::text_file::{reload_status::FileKind, reloaded::Reloaded},
+    broker::common::url_file::{self, BrokerUrl},
+    util::text_file::reloaded::Reloaded,
 };
 
 #[derive(Clone, Default)]
@@ -16,7 +16,7 @@ pub struct Login {
 
 impl Login {
     /// Empty until the string has been read again successfully.
-    pub fn reloaded(url: String, initial: &Url) -> Reloaded<Self> {
+    pub fn reloaded(url: BrokerUrl<'_>, initial: &Url) -> Reloaded<Self> {
         let known_hosts = initial.hosts.clone();
         let last_hosts = Mutex::new(initial.hosts.clone());
         let schema = initial.schema.clone();
@@ -45,6 +45,6 @@ impl Login {
             }
             Ok(Self { user: given.remove("user"), password: given.remove("password") })
         };
-        Reloaded::new(FileKind::BrokerUrl, Self::default(), move || url_file::parse_current(&url, &parse))
+        url.reloaded(Self::default(), parse)
     }
 }
