@@ -119,15 +119,21 @@ local function count_keys(chunk, set)
     return counts, list
 end
 
--- Lists the keys of a set of a chunk's messages. Their states are then in `q.keys`, and may be shared.
-local function keys_in(q, chunk, set)
-    local list, missing = { chunk.keys }, {}
-    if #chunk.keys > 8 then list = select(2, count_keys(chunk, set)) end
-
+-- Puts the states of the listed keys into `q.keys`. They may be shared.
+local function read_missing_keys(q, list)
+    local keys, missing = q.keys, {}
     for at = 1, #list do
-        if not q.keys[list[at]] then missing[#missing + 1] = list[at] end
+        if not keys[list[at]] then missing[#missing + 1] = list[at] end
     end
     read_keys(q, missing, #missing)
+end
+
+-- Lists the keys of a set of a chunk's messages, and reads their states.
+local function keys_in(q, chunk, set)
+    local list = { chunk.keys }
+    if #chunk.keys > 8 then list = select(2, count_keys(chunk, set)) end
+
+    read_missing_keys(q, list)
     return list
 end
 
@@ -312,11 +318,8 @@ local function keys_settled(q, c, chunk, set)
         return
     end
     local counts, list = count_keys(chunk, set)
-    local keys, missing = q.keys, {}
-    for at = 1, #list do
-        if not keys[list[at]] then missing[#missing + 1] = list[at] end
-    end
-    read_keys(q, missing, #missing)
+    local keys = q.keys
+    read_missing_keys(q, list)
     for at = 1, #list do
         local k = list[at]
         local key, count = keys[k], counts[k]
