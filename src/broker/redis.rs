@@ -34,6 +34,7 @@ mod queues;
 mod replicas;
 mod seeking;
 mod slots;
+mod state;
 mod streams;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -48,7 +48,7 @@ local PASSED_PER_CALL = 1000
 -- Returns a letter per message (Unacknowledged, Acknowledged and retained, or '-'), then the attempts of those that have any.
 local function entry_state(q, c, count)
     local chunk, mask = get_chunk(q, c), mask_of(q, c)
-    local acked = q.retain and (chunk or c >= q.trim or is_kept(q, c)) and 'A' or '-'
+    local acked = q.retain and (chunk or c >= q.retained_from or is_kept(q, c)) and 'A' or '-'
     local fresh = count
     if c > q.cur or (c == q.cur and (chunk or q.skip == 0)) then fresh = c == q.cur and q.skip or 0 end
     if not chunk and not mask then return string.rep(fresh == 0 and 'U' or acked, count), '' end

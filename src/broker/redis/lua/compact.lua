@@ -130,7 +130,7 @@ end
 
 functions.landline_compact = on_queue({ 'chunks:list' }, function(q, request)
     -- Acknowledged messages are still needed during a seek or snapshot.
-    if q.pinned > 0 then return { #request.chunks, false } end
+    if q.pinned_before > 0 then return { #request.chunks, false } end
 
     local work, handled, is_blocked = 0, 0, false
     while handled < #request.chunks and work < WORK_PER_CALL do

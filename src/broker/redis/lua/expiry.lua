@@ -61,7 +61,7 @@ local function held_of(q, e, with_deferred)
     local chunk = get_chunk(q, e.c)
     local known = chunk and standings(q, e.c, chunk) or {}
     local is_fresh = freshness(q, e)
-    local retains = q.retain and (e.c >= q.trim or chunk or is_kept(q, e.c))
+    local retains = q.retain and (e.c >= q.retained_from or chunk or is_kept(q, e.c))
     local gone = gone_of(q, e.c)
 
     local held = {}
@@ -76,7 +76,7 @@ local function held_of(q, e, with_deferred)
             held[#held + 1] = state ~= nil and state[1] == 'N' and is_waiting(q, chunk, index)
         end
     end
-    return held, #held > 0 or chunk ~= nil or e.c < q.pinned
+    return held, #held > 0 or chunk ~= nil or e.c < q.pinned_before
 end
 
 functions.landline_held = on_queue({

@@ -108,7 +108,7 @@ end
 local function notification(q, s, share)
     local lease_text, chunk, body = unpack(share)
     return struct.pack('<c1I2', 'L', #q.key) .. q.key
-        .. struct.pack('<I8I8I8I8I8I4', s.id, s.last, q.now, q.due, q.op + 1, #lease_text) .. lease_text
+        .. struct.pack('<I8I8I8I8I8I4', s.id, s.last, q.now, q.due, q.operation + 1, #lease_text) .. lease_text
         .. struct.pack('<I4', #chunk) .. chunk
         .. (body and struct.pack('<I4', #body) or '') .. (body or '')
 end

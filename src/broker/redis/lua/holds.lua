@@ -35,7 +35,7 @@ end
 local function add_hold(q, holder, pinned)
     redis.call('ZADD', key_for.holders(q.key), text_of(q.now + HOLD_MS), holder)
     by(q, q.now + HOLD_MS)
-    q.pinned = max(q.pinned, pinned)
+    q.pinned_before = max(q.pinned_before, pinned)
 end
 
 -- `supersede_seeks` derives a hold's age from its deadline. Renewing by half of the period keeps an old hold from looking new.
@@ -59,7 +59,7 @@ end
 
 -- Returns the key of the plan of the seek that holds the index, if any.
 local function running_plan(q)
-    if q.pinned ~= INFINITE then return nil end
+    if q.pinned_before ~= INFINITE then return nil end
 
     for _, holder in ipairs(redis.call('ZRANGE', key_for.holders(q.key), '0', '-1')) do
         if is_seek(holder) then return plan_of(q.key, holder) end

@@ -6,6 +6,12 @@
 --     therefore grows with the chunks that it touches, not with the messages.
 --   * Payloads pass through Lua only in small deliveries and in compaction.
 --   * Numbers are doubles and stay below 2^53. Opaque IDs are strings of 8 bytes.
+--
+-- The modules share these short names:
+--   q  The open queue. queue.lua describes its fields.
+--   c  The sequence of a chunk's first message, which names the chunk. The message at `index` has the sequence `c + index`.
+--   e  A chunk's entry in the index.
+--   k  The hash of an ordering key, as 8 bytes. Beside it, `key` is that key's state, and not a key of Redis.
 -- luacheck: read globals modules export
 
 local loaded = {}

@@ -196,7 +196,7 @@ functions.landline_detach_queue = on_key({}, function(queue, request)
         drop_deliveries(q)
         q.detached = true
         q.unacked, q.bytes, q.cur, q.skip = 0, 0, q.next_seq, 0
-        q.trim, q.barrier = q.next_seq, q.lease + 1
+        q.retained_from, q.barrier = q.next_seq, q.lease + 1
         q.retain = false
         write_config(q)
         redis.call('UNLINK', key_for.last_puts(q.key))

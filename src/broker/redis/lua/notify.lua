@@ -69,7 +69,7 @@ end
 
 -- What a function answers first if it writes nothing.
 local function unchanged(q)
-    return struct.pack('<I8I8I8I4I1I4', q.now, q.due, q.op, 0, 0, 0), '', ''
+    return struct.pack('<I8I8I8I4I1I4', q.now, q.due, q.operation, 0, 0, 0), '', ''
 end
 
 local function write_back(q)
@@ -90,13 +90,13 @@ local function finish(q, offering, ...)
     end
     if (q.available or offering) and q.waiting > 0 and not q.detached then offer(q) end
     local due = q.due
-    if due < q.told then
+    if due < q.announced_due then
         if q.waiting > 0 then
             for _, node in ipairs(redis.call('ZRANGE', key_for.waiting_nodes(q.key), '0', '-1')) do
                 if node ~= q.node then tell(node, struct.pack('<c1I8I2', 'T', due, #q.key) .. q.key) end
             end
         end
-        q.told = due
+        q.announced_due = due
     end
     for node, notes in pairs(q.remote) do
         tell(node, struct.pack('<c1I2', 'E', #q.key) .. q.key .. notes)
@@ -110,9 +110,9 @@ local function finish(q, offering, ...)
             tell(node, struct.pack('<c1c8I2', 'S', session, #q.key) .. q.key)
         end
     end
-    q.op = q.op + 1
+    q.operation = q.operation + 1
     redis.call('HSET', q.key, 's', pack_state(q), ...)
-    local head = struct.pack('<I8I8I8I4I1I4', q.now, due, q.op, q.wakes, q.dead and 1 or 0, q.expired)
+    local head = struct.pack('<I8I8I8I4I1I4', q.now, due, q.operation, q.wakes, q.dead and 1 or 0, q.expired)
     return head, concat(q.ended), owners
 end
 

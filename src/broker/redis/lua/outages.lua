@@ -1,4 +1,4 @@
--- Spares the leases that an outage would end. src/broker/outages.rs explains the rules.
+-- Spares the leases that an outage would end. src/broker/common/outages.rs explains the rules.
 --
 -- A call's header ends with what its node knows, and then the length of that.
 
@@ -11,9 +11,9 @@ local floor = math.floor
 local max = math.max
 local min = math.min
 
--- As in src/broker/session.rs.
+-- As in src/broker/engine/session.rs.
 local NODE_SESSION, NODE_SESSIONS = 0xa5c, 1048576
--- As in src/broker/outages.rs.
+-- As in src/broker/common/outages.rs.
 local SKEW_MS = 10000
 -- While a shard of a Cluster is down, every node is in doubt. The other shards keep their leases only this long.
 local MAX_DOUBT_MS = 30000

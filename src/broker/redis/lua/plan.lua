@@ -249,7 +249,7 @@ functions.landline_seek_switch = on_queue({ 'floor_ms:number', 'plan' }, functio
         -- A repetition of this call is told by it.
         redis.call('HSET', q.key, 'sp', request.plan)
         q.next_seq, q.total, q.stored, q.unacked, q.bytes, q.masked = p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked
-        q.cur, q.skip, q.trim, q.holes, q.pinned = p.cursor, 0, p.first, p.holes, 0
+        q.cur, q.skip, q.retained_from, q.gaps_before, q.pinned_before = p.cursor, 0, p.first, p.holes, 0
         q.used = q.now
         q.lease = q.lease + 1
         q.barrier = q.lease + 1

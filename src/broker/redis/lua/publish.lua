@@ -140,7 +140,7 @@ local function add_to_queue(t, request, recipient, whole, may_move)
     if not q then return false end
 
     q.seen, q.confirmed = recipient.seen, recipient.confirmed
-    if q.seen > q.op then advance(q) end
+    if q.seen > q.operation then advance(q) end
 
     local e
     if recipient.chunk then

@@ -66,7 +66,7 @@ functions.landline_put = on_key({
         discard()
         return err
     end
-    if q.seen > q.op then advance(q) end
+    if q.seen > q.operation then advance(q) end
 
     local late = unfinished.find_put(q, request.first_id)
     local is_early = request.previous and not unfinished.find_put(q, request.previous)

@@ -20,8 +20,38 @@ local max = math.max
 local min = math.min
 local sub = string.sub
 
-local QUEUE = '<I8I8I4I8I8I8I8I8I8I8I8I8I8I8I4I1I8I8I8I8I8I8'
-local CONFIG = '<I1I1I8I8I4I8I1I1I8'
+-- The field `s` of a queue's hash. Times are in milliseconds. Nodes read some values by the offsets in redis/state.rs.
+local QUEUE = '<'
+    .. 'I8' -- next_seq: the sequence of the next message that is appended
+    .. 'I8' -- cur: the cursor, which is the first entry that may have a message that was never delivered
+    .. 'I4' -- skip: the messages of that entry that the cursor has passed
+    .. 'I8' -- lease: the latest lease number
+    .. 'I8' -- barrier: a seek or a detach has voided the tokens with lower lease numbers
+    .. 'I8' -- floor: unused, see `pack_state`
+    .. 'I8' -- unacked: the messages in the backlog
+    .. 'I8' -- bytes: their size
+    .. 'I8' -- stored: the messages in the index, whether they are acknowledged or not
+    .. 'I8' -- out: the outstanding messages, or DROPPING_LINES
+    .. 'I8' -- total: the running total of appended bytes
+    .. 'I8' -- operation: counts the writes of this state, so that a node notices lost ones
+    .. 'I8' -- due: when `advance` next has work
+    .. 'I8' -- announced_due: the waiting nodes are told of a due time only if it is earlier than this
+    .. 'I4' -- waiting: the nodes that have waiting subscribers
+    .. 'I1' -- redelivered: alternates, so that redelivered and new messages take turns at the odd place in a lease
+    .. 'I8' -- gaps_before: from this sequence on, the index has no gap
+    .. 'I8' -- masked: no later entry has messages that are marked as acknowledged by `put_mask`
+    .. 'I8' -- pinned_before: earlier entries stay in the index, because a seek or a snapshot is reading them
+    .. 'I8' -- retained_from: acknowledged messages in earlier entries are no longer retained
+    .. 'I8' -- last: the time of the latest call, behind which the queue's time never falls
+    .. 'I8' -- used: the time of the latest use, for the expiration of idle subscriptions
+-- The field `c`.
+local CONFIG = '<'
+    .. 'I1I1' -- ordered, once: message ordering and exactly-once delivery
+    .. 'I8I8' -- retry_min, retry_max: the bounds of the backoff
+    .. 'I4' -- max_attempts: 0 without a dead-letter policy
+    .. 'I8' -- retention: the retention period
+    .. 'I1I1' -- retain, detached: whether acknowledged messages are retained, and whether the queue is detached
+    .. 'I8' -- version: that of the subscription's record, or INFINITE once the queue is closed
 local CHUNK = '<c8I2I2I4I8I8I1I2'
 local LEASE = '<I8c8I8I8I1'
 -- The same with the beginning of its set.
@@ -49,21 +79,31 @@ local function read_config(q, text)
 end
 
 local function read_state(q, text)
-    q.next_seq, q.cur, q.skip, q.lease, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out, q.total, q.op, q.due,
-        q.told, q.waiting, q.redelivered, q.holes, q.masked, q.pinned, q.trim, q.last, q.used =
+    q.next_seq, q.cur, q.skip, q.lease, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out, q.total, q.operation, q.due,
+        q.announced_due, q.waiting, q.redelivered, q.gaps_before, q.masked, q.pinned_before, q.retained_from, q.last, q.used =
         struct.unpack(QUEUE, text)
 end
 
 -- The queue that a call works on, one at a time. Its table is used again and again: making one of this size would cost more than
 -- the rest of opening a queue.
 local current = {
-    key = '', topic = '', node = '', seen = 0, confirmed = 0, header = '',
-    now = 0, ahead = 0, wakes = 0, expired = 0, dead = false, available = false,
+    key = '', topic = '', header = '',
+    -- From the call's header: the node, and the highest operation numbers that it has seen and has confirmed with the replicas.
+    node = '', seen = 0, confirmed = 0,
+    -- The queue's time, and how far that is ahead of the server's.
+    now = 0, ahead = 0,
+    -- For the response: the sessions to wake on this node, the leases that expired, and whether there are dead letters.
+    wakes = 0, expired = 0, dead = false,
+    -- The call may have made messages available.
+    available = false,
+    -- See CONFIG.
     ordered = false, once = false, retry_min = 0, retry_max = 0, max_attempts = 0, retention = 0, retain = false,
     detached = false, version = 0,
+    -- See QUEUE.
     next_seq = 1, cur = 1, skip = 0, lease = 0, barrier = 0, floor = 0, unacked = 0, bytes = 0, stored = 0, out = 0,
-    total = 0, op = 0, due = INFINITE, told = INFINITE, waiting = 0, redelivered = 0, holes = 0, masked = 0, pinned = 0,
-    trim = 0, last = 0, used = 0,
+    total = 0, operation = 0, due = INFINITE, announced_due = INFINITE, waiting = 0, redelivered = 0, gaps_before = 0, masked = 0,
+    pinned_before = 0, retained_from = 0, last = 0, used = 0,
+    -- What the call has read, and what it has yet to write or to report.
     chunks = {}, retries = {}, keys = {}, same = {}, ended = {}, remote = {}, owners = {},
     to_front = {}, to_back = {}, to_free = {}, to_owned = {}, to_park = {}, counts = {}, redeliveries = {},
 }
@@ -97,15 +137,16 @@ local function fresh_queue(key, topic, node)
     q.topic, q.header = topic, ZERO
     q.detached, q.retain, q.version = false, false, 0
     q.next_seq, q.cur, q.skip, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out = 1, 1, 0, 0, 0, 0, 0, 0, 0
-    q.total, q.op, q.due, q.told, q.waiting, q.redelivered = 0, 0, INFINITE, INFINITE, 0, 0
-    q.holes, q.masked, q.pinned, q.trim = 0, 0, 0, 0
+    q.total, q.operation, q.due, q.announced_due, q.waiting, q.redelivered = 0, 0, INFINITE, INFINITE, 0, 0
+    q.gaps_before, q.masked, q.pinned_before, q.retained_from = 0, 0, 0, 0
     return q
 end
 
 -- `floor` is always written as 0: nodes of the first release drop messages that are published before that time.
 local function pack_state(q)
     return struct.pack(QUEUE, q.next_seq, q.cur, q.skip, q.lease, q.barrier, 0, q.unacked, q.bytes, q.stored, q.out,
-        q.total, q.op, q.due, q.told, q.waiting, q.redelivered, q.holes, q.masked, q.pinned, q.trim, q.last, q.used)
+        q.total, q.operation, q.due, q.announced_due, q.waiting, q.redelivered, q.gaps_before, q.masked, q.pinned_before,
+        q.retained_from, q.last, q.used)
 end
 
 -- Lease numbers do not fall behind the clock in microseconds. A Redis that returns from an earlier state therefore does not
@@ -416,7 +457,7 @@ local function forget_entries(q, list)
     for _, e in ipairs(list) do
         ids[#ids + 1] = text_of(e.c) .. '-0'
         q.stored = q.stored - e.n
-        q.holes = max(q.holes, e.c + e.n)
+        q.gaps_before = max(q.gaps_before, e.c + e.n)
     end
     bulk('XDEL', key_for.index(q.key), ids)
     payloads.release(q, list)
@@ -431,8 +472,8 @@ local function flush_chunks(q)
             if chunk.unacked <= 0 then
                 gone[#gone + 1] = name
                 if q.retain then
-                    if c < q.trim then put_mask(q, key_for.set_aside, c, '*') end
-                elseif c < q.pinned then
+                    if c < q.retained_from then put_mask(q, key_for.set_aside, c, '*') end
+                elseif c < q.pinned_before then
                     put_mask(q, key_for.gone, c, '*')
                 else
                     finished[#finished + 1] = { c = c, payload = chunk.payload, flags = chunk.flags, n = chunk.n }

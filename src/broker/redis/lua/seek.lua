@@ -66,7 +66,7 @@ end
 local function recount(q, first)
     q.unacked, q.bytes = 0, 0
     local from = first.c
-    local border = max(q.holes, q.masked + 1)
+    local border = max(q.gaps_before, q.masked + 1)
     while from < border do
         local rows = redis.call('XRANGE', key_for.index(q.key), text_of(from), text_of(border - 1), 'COUNT', '200')
         for _, row in ipairs(rows) do
@@ -91,15 +91,15 @@ local TRIMMED_PER_CALL = 500
 
 -- Removes entries from `from` on that were acknowledged and are kept no longer. Answers where to go on, or nil.
 local function trim_entries(q, from)
-    if from >= q.trim then return nil end
-    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(from), text_of(q.trim - 1), 'COUNT',
+    if from >= q.retained_from then return nil end
+    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(from), text_of(q.retained_from - 1), 'COUNT',
         text_of(TRIMMED_PER_CALL))
     local last = from
     for _, row in ipairs(rows) do
         local e = read_entry(row)
         last = e.c
         if not get_chunk(q, e.c) and not is_kept(q, e.c) then
-            if e.c < q.pinned then
+            if e.c < q.pinned_before then
                 put_mask(q, key_for.gone, e.c, '*')
             else
                 forget_entry(q, e)
@@ -114,7 +114,7 @@ local MAX_ENTRIES, MAX_MESSAGES = 2000, 5000
 
 -- Prepares a seek to the entry `first`. Returns false if that, or `recount`, is too much for one call.
 local function prepare_rewind(q, first)
-    local last = max(q.holes, q.masked, q.retain and 0 or q.cur)
+    local last = max(q.gaps_before, q.masked, q.retain and 0 or q.cur)
     local rows = redis.call('XRANGE', key_for.index(q.key), text_of(first.c), text_of(last), 'COUNT', text_of(MAX_ENTRIES))
     if #rows == MAX_ENTRIES then return false end
     if q.retain then return true end
@@ -136,7 +136,7 @@ functions.landline_seek_time = on_queue({ 'time_ms:number', 'from:number', 'barr
 
     local more = trim_entries(q, request.from)
     if more or request.barrier ~= q.barrier then
-        return respond(q, false, 'continue', more or q.trim, q.barrier)
+        return respond(q, false, 'continue', more or q.retained_from, q.barrier)
     end
 
     if request.time_ms <= unsorted_until(q) then return respond(q, false, 'needs_plan') end
@@ -156,7 +156,7 @@ functions.landline_seek_time = on_queue({ 'time_ms:number', 'from:number', 'barr
     end
 
     q.skip = 0
-    q.trim = q.retain and 0 or q.cur
+    q.retained_from = q.retain and 0 or q.cur
     q.lease = q.lease + 1
     q.barrier = q.lease + 1
     q.available = true

@@ -59,7 +59,7 @@ local function oldest_unacked(q)
 end
 
 functions.landline_stats = on_queue({}, function(q)
-    local is_due = q.now >= q.due or q.seen > q.op
+    local is_due = q.now >= q.due or q.seen > q.operation
     advance(q)
     write_back(q)
 

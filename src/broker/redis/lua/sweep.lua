@@ -23,7 +23,7 @@ end
 
 -- Whether a look at a queue has nothing to write, as most looks at idle queues have.
 local function is_idle(q, mode)
-    if q.now >= q.due or q.seen > q.op or q.out == DROPPING_LINES then return false end
+    if q.now >= q.due or q.seen > q.operation or q.out == DROPPING_LINES then return false end
     if mode == 'due' then return not has_missed_turn(q) end
     if q.now - q.used >= USE_MS then return false end
     if mode == 'in_use' then return true end

@@ -205,7 +205,7 @@ end
 
 -- Whether an entry has only messages that the queue has stopped retaining, and nothing holds it.
 local function is_trimmed(q, e)
-    return e.c < q.trim and e.c >= q.pinned and not get_chunk(q, e.c) and not is_kept(q, e.c)
+    return e.c < q.retained_from and e.c >= q.pinned_before and not get_chunk(q, e.c) and not is_kept(q, e.c)
 end
 
 local function note_due(q, c, chunk)
@@ -336,22 +336,23 @@ local function end_retention(q)
     return nil
 end
 
--- Removes some of the trimmed entries behind one that must stay. `xt` has the value of `q.trim` that this was last done for,
--- and the sequence that it has reached.
+-- Removes some of the trimmed entries behind one that must stay. `xt` has the value of `q.retained_from` that this was last done
+-- for, and the sequence that it has reached.
 local function continue_trimming(q)
     local trim, from = string.match(redis.call('HGET', q.key, 'xt') or '', '^(%d+) (%d+)$')
-    from = tonumber(trim) == q.trim and tonumber(from) or 0
-    if from >= q.trim then return end
+    from = tonumber(trim) == q.retained_from and tonumber(from) or 0
+    if from >= q.retained_from then return end
 
-    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(from), text_of(q.trim - 1), 'COUNT', text_of(DUE_PER_CALL))
+    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(from), text_of(q.retained_from - 1), 'COUNT',
+        text_of(DUE_PER_CALL))
     for _, row in ipairs(rows) do
         local e = read_entry(row)
         from = e.c + 1
         if is_trimmed(q, e) then forget_entry(q, e) end
     end
 
-    if #rows == DUE_PER_CALL then by(q, q.now) else from = q.trim end
-    redis.call('HSET', q.key, 'xt', text_of(q.trim) .. ' ' .. text_of(from))
+    if #rows == DUE_PER_CALL then by(q, q.now) else from = q.retained_from end
+    redis.call('HSET', q.key, 'xt', text_of(q.retained_from) .. ' ' .. text_of(from))
 end
 
 local function first_score(key, from)
@@ -369,7 +370,7 @@ local function end_holds(q)
     if remove_unindexed(q.key) then return by(q, q.now) end
     local from = redis.call('ZRANGE', name, '0', '0')[1] or '0'
     redis.call('UNLINK', name)
-    q.pinned = 0
+    q.pinned_before = 0
     -- `end_retention` and `continue_trimming` have skipped the entries that were held.
     redis.call('HDEL', q.key, 'xt')
     by(q, q.now)
@@ -385,22 +386,22 @@ local function end_holds(q)
     end
     if part[1] ~= '0' then
         redis.call('ZADD', name, '0', part[1])
-        q.pinned = 1 -- before any entry
+        q.pinned_before = 1 -- before any entry
         q.due = q.now
     end
 end
 
 -- Carries out what is due, within bounds; when there is more, the next due time is now.
 local function advance(q)
-    if q.seen > q.op then
+    if q.seen > q.operation then
         -- A node saw a later state than this, so the store lost writes. If it lost a confirmed one, leases may be lost or settled
         -- ones back, so all end. No client relies on any other.
-        local all = q.confirmed > q.op and redis.call('ZRANGE', key_for.deadlines(q.key), '0', '-1') or {}
-        q.op = q.seen
+        local all = q.confirmed > q.operation and redis.call('ZRANGE', key_for.deadlines(q.key), '0', '-1') or {}
+        q.operation = q.seen
         q.lease = q.lease + LEASE_GAP
         -- Tokens of messages that are lost must not name others.
         q.next_seq = q.next_seq + LEASE_GAP
-        q.holes = q.next_seq
+        q.gaps_before = q.next_seq
         for _, text in ipairs(all) do
             local c = tonumber(text)
             local chunk = get_chunk(q, c) or { leases = {} }
@@ -425,7 +426,7 @@ local function advance(q)
     continue_waking(q)
     end_backoffs(q)
     local head = end_retention(q)
-    if head and head.c < q.trim and q.pinned == 0 then continue_trimming(q) end
+    if head and head.c < q.retained_from and q.pinned_before == 0 then continue_trimming(q) end
     local freed = redis.call('ZRANGEBYSCORE', key_for.dead_letters(key), '(0', text_of(q.now), 'LIMIT', '0',
         text_of(DUE_PER_CALL))
     for _, place in ipairs(freed) do
@@ -439,7 +440,7 @@ local function advance(q)
         bulk('ZREM', key_for.settled_times(key), old)
         by(q, first_score(key_for.settled_times(key), '-inf') + SETTLED_MS)
     end
-    if q.pinned > 0 then end_holds(q) end
+    if q.pinned_before > 0 then end_holds(q) end
     local deadline = first_score(key_for.deadlines(key), '-inf')
     by(q, deadline > limit and deadline <= q.now and q.now + outages.RECHECK_MS or deadline)
     by(q, first_score(key_for.delayed(key), '-inf'))
@@ -447,7 +448,7 @@ local function advance(q)
     by(q, first_score(key_for.dead_letters(key), '(0'))
     if head then by(q, head.ms + q.retention + q.ahead) end
     -- Every node that was told the earlier time comes by itself and learns this one.
-    q.told = q.due
+    q.announced_due = q.due
 end
 
 return {

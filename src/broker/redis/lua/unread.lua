@@ -1,4 +1,4 @@
--- Tells read messages from unread ones by the length of their leases. src/broker/unread.rs explains the rules.
+-- Tells read messages from unread ones by the length of their leases. src/broker/engine/unread.rs explains the rules.
 
 local ceil = math.ceil
 local min = math.min

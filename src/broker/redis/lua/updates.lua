@@ -35,7 +35,7 @@ local function set_retain_acked(q, retain)
     end
 
     if q.retain and not retain then
-        q.trim = max(q.trim, q.cur)
+        q.retained_from = max(q.retained_from, q.cur)
         redis.call('HDEL', q.key, 'xt')
         begin_scan(q, 'xs')
     end
@@ -58,7 +58,7 @@ local function discard_set_aside(q, c, mask)
     add_mask(q, key_for.gone, tonumber(c), mask)
 
     -- An entry that the cursor has yet to reach is not trimmed.
-    local row = q.pinned == 0 and redis.call('XRANGE', key_for.index(q.key), c, c)[1]
+    local row = q.pinned_before == 0 and redis.call('XRANGE', key_for.index(q.key), c, c)[1]
     local e = row and read_entry(row)
     if e and not get_chunk(q, e.c) and unmasked(e, gone_of(q, e.c)) == 0 then forget_entry(q, e) end
     return 10

@@ -81,7 +81,7 @@ functions.landline_check_index = on_key({ 'snapshot:optional', 'after:optional' 
     local lost = 0
     local unneeded = 0
     -- Otherwise the queue's next call continues to trim it.
-    local is_settled = q and q.due > q.now and q.pinned == 0
+    local is_settled = q and q.due > q.now and q.pinned_before == 0
     for _, row in ipairs(rows) do
         local _, count, bytes, ms = struct.unpack('<c8I2I4I8', row[2][2])
         local e = payloads.entry_of(row[2][2])

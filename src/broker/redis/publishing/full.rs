@@ -11,7 +11,11 @@ use tokio::time::Instant;
 use super::Publishing;
 use crate::broker::{
     Metric, MetricValue,
-    redis::{codec::Reader, keys, keys::queue_of},
+    redis::{
+        keys,
+        keys::queue_of,
+        state::{BACKLOG_BYTES_AT, number_at},
+    },
 };
 
 /// Rejected publishers retry at a high rate, so they share one search for this long.
@@ -20,8 +24,6 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 const REPORTED_FOR: Duration = Duration::from_secs(90);
 /// Subscriptions read concurrently.
 const BATCH: usize = 100;
-/// Offset of the backlog's size in a queue's state, `QUEUE` in `lua/queue.lua`.
-const BACKLOG_BYTES_AT: usize = 52;
 
 /// A backlog's size in bytes, and its subscription.
 type Backlog = (u64, String);
@@ -79,7 +81,7 @@ impl Publishing {
     /// `None` if the backlog is empty or cannot be read.
     async fn backlog(&self, key: &str, name: &str) -> Option<Backlog> {
         let state: Bytes = self.executor.query(key, cmd("HGET").arg(key).arg("s")).await.ok()?;
-        let bytes = Reader(state.get(BACKLOG_BYTES_AT..)?).u64().ok()?;
+        let bytes = number_at(&state, BACKLOG_BYTES_AT)?;
         (bytes > 0).then(|| (bytes, name.to_owned()))
     }
 }

@@ -7,27 +7,26 @@ use redis::{Value, cmd};
 use super::{Queues, view::QueueView};
 use crate::broker::{
     EngineError, QueueRef, QueueStats, Urgency,
-    redis::{calls, calls::NEVER, codec::Reader, format::Format},
+    redis::{
+        calls,
+        calls::NEVER,
+        format::Format,
+        state::{STORED_AT, UNACKED_AT, USED_AT, VERSION_AT, number_at},
+    },
 };
 
 /// Queues read in one round trip.
 const BATCH: usize = 500;
-/// Offsets in `QUEUE` and `CONFIG` of `lua/queue.lua`.
-const UNACKED_AT: usize = 44;
-const STORED_AT: usize = 60;
-const USED_AT: usize = 153;
-const VERSION_AT: usize = 32;
 
 /// The time of last use of a queue that is open and stores no message, from its fields `v`, `c` and `s`.
 fn last_use_if_empty(fields: &Value) -> Option<u64> {
     let [Value::BulkString(format), Value::BulkString(config), Value::BulkString(state)] = fields.as_sequence()? else {
         return None;
     };
-    let number = |field: &[u8], at: usize| Reader(field.get(at..)?).u64().ok();
 
-    let is_open = Format::parse(format).is_some() && number(config, VERSION_AT)? != NEVER;
-    let is_empty = number(state, UNACKED_AT)? == 0 && number(state, STORED_AT)? == 0;
-    number(state, USED_AT).filter(|_| is_open && is_empty)
+    let is_open = Format::parse(format).is_some() && number_at(config, VERSION_AT)? != NEVER;
+    let is_empty = number_at(state, UNACKED_AT)? == 0 && number_at(state, STORED_AT)? == 0;
+    number_at(state, USED_AT).filter(|_| is_open && is_empty)
 }
 
 impl Queues {

@@ -6,7 +6,10 @@ use super::{cluster::Cluster, server::Server, *};
 use crate::broker::{
     ClientTag,
     conformance::Shorthand,
-    redis::queues::cleanups::{Action, Cleanup},
+    redis::{
+        queues::cleanups::{Action, Cleanup},
+        state,
+    },
 };
 
 fn hex(bytes: &[u8]) -> String {
@@ -166,6 +169,32 @@ async fn the_additions_of_revision_8_match_the_golden_file() {
     writeln!(dump, "unchanged = {}", server.command::<String>(0, &["HGET", &last_puts, "unchanged"])).unwrap();
 
     compare("tests/formats/redis-revision-8.txt", &dump.replace(rig.broker.node.executor.identity.hex(), "<node>"));
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn nodes_read_a_queue_at_the_offsets_at_which_lua_writes_it() {
+    let server = Server::start(&[]);
+    let mut rig = quiet_rig(&server, None).await;
+    let queue = rig.queue(1, |config| config.retain_acked = true).await;
+
+    // Each value differs from all others in its field.
+    rig.publish(&["a"; 10]).await;
+    rig.pass(1000);
+    let leased = rig.pull(&queue, 7).await;
+    rig.ack(&queue, &leased[..4]).await;
+    rig.pass(1000);
+    rig.publish(&["b"; 2]).await;
+    let stats = rig.broker.stats(&queue).await.unwrap();
+
+    let read = |field, at| state::number_at(&server.command::<Vec<u8>>(0, &["HGET", &keys::queue_key(&queue), field]), at);
+    assert_eq!(read("s", state::UNACKED_AT), Some(8));
+    assert_eq!(read("s", state::BACKLOG_BYTES_AT), Some(stats.backlog_bytes));
+    assert_eq!(read("s", state::STORED_AT), Some(12));
+    assert_eq!(read("s", state::USED_AT), Some(START_MS + 1000));
+
+    let record = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap();
+    assert_eq!(read("c", state::VERSION_AT), Some(record.version));
 }
 
 async fn every_structure(server: Server) -> String {
