@@ -44,6 +44,17 @@ struct InProcess {
 }
 
 impl InProcess {
+    async fn start(broker: Arc<dyn Engine>) -> Self {
+        let connector = Connector::start(broker, Default::default(), Default::default()).await.unwrap();
+
+        let gate = grpc::Gate::new(Guard::off(connector.clone()).unwrap());
+        let routes = Routes::new(grpc::publisher(connector.clone(), gate.clone()))
+            .add_service(grpc::subscriber(connector.clone(), gate.clone()))
+            .add_service(grpc::schemas(connector.clone(), gate.clone()))
+            .add_service(grpc::iam(connector.clone(), gate));
+        Self { connector, rest: rest::service(routes).unwrap() }
+    }
+
     fn broker(&self) -> &dyn Engine {
         self.connector.engine().as_ref()
     }
@@ -83,14 +94,7 @@ async fn open(directory: &Path, redis_url: Option<&str>) -> Store<InProcess> {
                 Embedded::start_on(&Volume::os(), options, Clock::Manual(clock)).unwrap()
             }
         };
-        let connector = Connector::start(broker, Default::default(), Default::default()).await.unwrap();
-
-        let gate = grpc::Gate::new(Guard::off(connector.clone()).unwrap());
-        let routes = Routes::new(grpc::publisher(connector.clone(), gate.clone()))
-            .add_service(grpc::subscriber(connector.clone(), gate.clone()))
-            .add_service(grpc::schemas(connector.clone(), gate.clone()))
-            .add_service(grpc::iam(connector.clone(), gate));
-        InProcess { connector, rest: rest::service(routes).unwrap() }
+        InProcess::start(broker).await
     })
     .await
 }
@@ -263,6 +267,45 @@ async fn redis_cluster_dumps_open_whole() {
         let store = open(directory.path(), Some(&url)).await;
         store.delivers("spread", EVERYTHING).await;
         store.check().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_redis_dump_remembers_the_last_delivery_of_a_key() {
+    for directory in recordings("redis-overtaken") {
+        let server = redis_from_dump(directory.path()).await;
+        needs_no_repair(&server.url()).await;
+        let store = open(directory.path(), Some(&server.url())).await;
+
+        // a1 was delivered again after a2, so this late ack must not let the key end on a1.
+        store.ack("ordered", "a2").await.unwrap();
+        store.delivers("ordered", "a2").await;
+        store.close().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_redis_dump_remembers_how_long_leases_were_kept_in_doubt() {
+    for directory in recordings("redis-in-doubt") {
+        let server = redis_from_dump(directory.path()).await;
+        needs_no_repair(&server.url()).await;
+
+        // Nobody tells this engine of outages, so it stays in doubt.
+        let store = Store::start(directory.path(), async |clock| {
+            let options = redis::Options { set_clock: Some(clock), expects_service: true, ..Default::default() };
+            InProcess::start(redis::Redis::start_if_durable(server.url().as_str().into(), options).await.unwrap()).await
+        })
+        .await;
+
+        // The recording has used up 20 of the 30 seconds.
+        for _ in 0..3 {
+            store.delivers("leased", "").await;
+            store.pass(4);
+        }
+        store.delivers("leased", "a1").await;
+        store.close().await;
     }
 }
 

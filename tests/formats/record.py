@@ -36,13 +36,15 @@ DELAYED = ["embedded-delayed", "redis-delayed", "postgres-delayed"]
 RESCHEDULED = ["embedded-rescheduled", "redis-rescheduled"]
 UNDO = ["embedded-undo", "redis-undo"]
 OTHERS = ["embedded-tenants", "embedded-restored", "embedded-moved", "embedded-expiring"]
+REDIS_FIELDS = ["redis-overtaken", "redis-in-doubt"]
 INIT = {
     "init-host": "host --name pubsub.shop.example",
     "init-kubernetes-embedded": "kubernetes --namespace queues",
     "init-kubernetes": "kubernetes --namespace queues --image registry.example/landline --service-ip 10.96.0.11"
     " --postgres db1:5432,db2:5433",
 }
-STORES = [*EMBEDDED, *DELAYED, *RESCHEDULED, *UNDO, *OTHERS, *INIT, "redis", "redis-cluster", "postgres", "backup", "keys"]
+STORES = [*EMBEDDED, *DELAYED, *RESCHEDULED, *UNDO, *OTHERS, *REDIS_FIELDS, *INIT]
+STORES += ["redis", "redis-cluster", "postgres", "backup", "keys"]
 # The ranges that `redis-cli --cluster create` gives to three primaries.
 SLOTS = [(0, 5460), (5461, 10922), (10923, 16383)]
 REDIS_OPTIONS = ["--appendonly", "no", "--rdbcompression", "no"]
@@ -299,6 +301,34 @@ def record_expiring(node: Recorder) -> None:
     node.call("PUT", "topics/events", {"labels": {"landline-expire-after": "10m", "landline-expire-prefix": "pod-"}})
 
 
+def record_overtaken(node: Recorder) -> None:
+    """Leaves a key whose first message was delivered again, and acknowledged, after its second."""
+    node.call("PUT", "topics/orders", {})
+    node.subscribe("ordered", "orders", enableMessageOrdering=True)
+    node.publish("orders", ["a1", "a2"])
+    node.lease("ordered", 2)
+    node.settle("ordered", "a1", 0)
+    node.lease("ordered", 1)
+    node.settle("ordered", "a1")
+
+
+def record_in_doubt(node: Recorder, redis: RedisProcess) -> None:
+    """Kills the node after it has kept an expired lease for 20 seconds, because it could not renew the record `pulse`."""
+    node.call("PUT", "topics/orders", {})
+    node.subscribe("leased", "orders", ackDeadlineSeconds=10)
+    node.publish("orders", ["a1"])
+    node.lease("leased", 1)
+    queue = redis.ask("KEYS", "gcp.sub.*:cx").split()[2].removesuffix(":cx")
+
+    def has_doubted() -> bool:
+        times = re.search(r"(\d+) (\d+)", redis.ask("HGET", queue, "od"))
+        return times is not None and int(times[2]) - int(times[1]) >= 20_000
+
+    assert redis.ask("ACL", "SETUSER", "default", "resetkeys", "~gcp.sub.*", "~gcp.topic.*").startswith("+OK")
+    wait_until(has_doubted, "20 seconds of doubt")
+    node.stop(signal.SIGKILL)
+
+
 def move_backlog(node: Recorder) -> None:
     """Leaves a snapshot and a subscription with the field `sources`."""
     node.call("PUT", "snapshots/moving", {"subscription": f"{PROJECT}/subscriptions/first"})
@@ -353,6 +383,10 @@ def record_broker(binary: str, store: str, work: Path) -> None:
             record_tenants(node)
         elif store == "embedded-expiring":
             record_expiring(node)
+        elif store == "redis-overtaken":
+            record_overtaken(node)
+        elif store == "redis-in-doubt":
+            record_in_doubt(node, redis)
         elif store in UNDO:
             record_undo(node)
         elif store in DELAYED:
@@ -369,7 +403,8 @@ def record_broker(binary: str, store: str, work: Path) -> None:
         if store == "postgres":
             fill_outbox(database, node)
         if store.startswith("redis"):
-            time.sleep(8)  # for compaction
+            if store not in REDIS_FIELDS:
+                time.sleep(8)  # for compaction
             node.stop(signal.SIGKILL)
             assert redis.ask("SAVE").startswith("+OK")
             shutil.copy(redis.folder / "dump.rdb", work)

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fmt::Write};
 use super::{cluster::Cluster, server::Server, *};
 use crate::broker::{
     ClientTag,
+    common::outages::Service,
     conformance::Shorthand,
     redis::{
         queues::cleanups::{Action, Cleanup},
@@ -169,6 +170,29 @@ async fn the_additions_of_revision_8_match_the_golden_file() {
     writeln!(dump, "unchanged = {}", server.command::<String>(0, &["HGET", &last_puts, "unchanged"])).unwrap();
 
     compare("tests/formats/redis-revision-8.txt", &dump.replace(rig.broker.node.executor.identity.hex(), "<node>"));
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn the_additions_of_revision_9_match_the_golden_file() {
+    let server = Server::start(&[]);
+    let mut rig = quiet_rig(&server, None).await;
+    let queue = rig.queue(1, |config| config.ordered = true).await;
+    let session = Session::new(1);
+
+    rig.publish_keyed(&[("a", "k"), ("b", "k")]).await;
+    rig.modify(&queue, &rig.lease(&queue, &session, 2).await[..1], 0).await;
+    rig.lease(&queue, &session, 1).await;
+    let mut dump = dump(&server, "gcp.sub.*:ky");
+
+    rig.broker.outages().set(Service { served_ms: START_MS, certain_until_ms: START_MS, ..Service::default() });
+    for ms in [20_000, 1000] {
+        rig.pass(ms);
+        assert!(rig.lease(&queue, &Session::new(2), 1).await.is_empty());
+    }
+    writeln!(dump, "od = {}", server.command::<String>(0, &["HGET", &keys::queue_key(&queue), "od"])).unwrap();
+
+    compare("tests/formats/redis-revision-9.txt", &dump.replace(rig.broker.node.executor.identity.hex(), "<node>"));
 }
 
 #[tokio::test]

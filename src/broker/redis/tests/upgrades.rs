@@ -23,7 +23,7 @@ async fn a_library_is_removed_once_no_node_of_any_database_uses_it() {
     }
     let (node, mut expected) = (&rig.broker.node, libraries(&server));
     let released = listen(&server.url(1), &["gcp.node:aa"]).await;
-    let later = listen(&server.url(1), &["gcp.build:bb:9:landline_0123456789abcdef:more", "gcp.node:bb"]).await;
+    let later = listen(&server.url(1), &["gcp.build:bb:99:landline_0123456789abcdef:more", "gcp.node:bb"]).await;
     assert_eq!(node.catalog.remove_unused_libraries(&expected).await, Ok(HashSet::new()));
     for (listener, name) in [(released, "landline1"), (later, "landline_0123456789abcdef")] {
         drop(listener);
