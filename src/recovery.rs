@@ -4,6 +4,7 @@ pub(crate) mod archive;
 mod catalog;
 mod export;
 mod item;
+mod needed_keys;
 pub(crate) mod partial;
 mod relocation;
 mod restore;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
     export::export,
+    needed_keys::NeededKeys,
     relocation::{relocate, require_moved},
     restore::{Restored, rehearse, restore},
 };

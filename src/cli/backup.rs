@@ -35,11 +35,12 @@ use super::{
     CommandError,
     admin_client::{AdminClient, AdminOptions, AdminSetupError},
     arguments::Sources,
+    terminal::printable,
     variables,
 };
 use crate::{
     broker::{Engine, EngineError},
-    recovery::{self, Error, Restored, Summary, archive::Reader},
+    recovery::{self, Error, NeededKeys, Restored, Summary, archive::Reader},
     settings::{Config, Effective, keys::ENVIRONMENT_PREFIX, masked},
     util::platform,
 };
@@ -136,7 +137,7 @@ pub(super) fn restore(options: &Restore, sources: &Sources) -> Result<(), Comman
         return Err(failed(unnamed_broker(settings)));
     }
 
-    let Restored { summary, expired, paused } = read(options, settings).map_err(failed)?;
+    let Restored { summary, expired, paused, .. } = read(options, settings).map_err(failed)?;
     if options.dry_run {
         eprintln!("Would restore {summary}");
     } else {
@@ -343,24 +344,44 @@ fn interruptible(chunks: Chunks, interrupted: CancellationToken) -> io::Result<C
     Ok(chunks.boxed())
 }
 
+fn print_keys(keys: &NeededKeys) {
+    keys.lines().iter().for_each(|line| eprintln!("{}", printable(line)));
+}
+
 fn read(options: &Restore, settings: &Config) -> Result<Restored, Error> {
-    let input = Input::open(options)?;
-    if input.length.is_some() && !options.dry_run {
-        input.read(&progress("Verifying", input.length))?.verify()?;
+    let (input, runtime) = (Input::open(options)?, runtime()?);
+
+    // A pipe can be read only once, so the versions of its messages are known only at the end.
+    let is_verified = input.length.is_some() || options.dry_run;
+    if is_verified {
+        let bar = progress("Verifying", input.length);
+        let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let rehearsed = runtime.block_on(recovery::rehearse(input.read(&bar)?, now_ms, options.paused));
+        bar.finish_and_clear();
+
+        let rehearsed = rehearsed?;
+        print_keys(&rehearsed.keys);
+        if options.dry_run {
+            return Ok(rehearsed);
+        }
     }
 
-    let bar = progress(if options.dry_run { "Verifying" } else { "Restoring" }, input.length);
-    let archive = input.read(&bar)?;
-    let restored = runtime()?.block_on(async {
-        if options.dry_run {
-            let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-            return recovery::rehearse(archive, now_ms, options.paused).await;
+    let mut announced = Vec::<String>::new();
+    let mut announce = |keys: &NeededKeys| {
+        if !is_verified && keys.lines() != announced {
+            print_keys(keys);
+            announced = keys.lines();
         }
+    };
+
+    let bar = progress("Restoring", input.length);
+    let archive = input.read(&bar)?;
+    let restored = runtime.block_on(async {
         let broker = open(settings).await?;
-        let restored = recovery::restore(archive, broker.as_ref(), options.paused).await;
+        let restored = recovery::restore(archive, broker.as_ref(), options.paused, &mut announce).await;
         broker.close().await;
         restored
     });
     bar.finish_and_clear();
-    restored
+    restored.inspect(|restored| announce(&restored.keys))
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::{
-    Error, Summary,
+    Error, NeededKeys, Summary,
     archive::{Frame, Reader},
     catalog::{Catalog, Group, KINDS},
     item::{Item, corrupt},
@@ -28,15 +28,19 @@ pub(crate) struct Restored {
     pub expired: u64,
     /// The push and export subscriptions that the restore paused.
     pub paused: u64,
+    pub keys: NeededKeys,
 }
 
 /// Restores an archive. The broker is not changed until the archive's topics, subscriptions and snapshots have been read.
+/// `announce` then gets the keys of those topics.
 pub(crate) async fn restore(
     archive: Reader<impl Read + Send + 'static>,
     broker: &dyn Engine,
     pauses: bool,
+    announce: impl FnOnce(&NeededKeys),
 ) -> Result<Restored, Error> {
     let source = Source::open(archive, broker.now_ms(), pauses).await?;
+    announce(&source.keys);
     let mut target = Target::claim(broker).await?;
     let result = match copy(source, &mut target).await {
         Ok(restored) => target.commit().await.map(|()| restored).map_err(Error::from),
@@ -108,6 +112,7 @@ pub(super) struct Source {
     now_ms: u64,
     expired: u64,
     paused: u64,
+    keys: NeededKeys,
 }
 
 impl Source {
@@ -126,15 +131,18 @@ impl Source {
                 }
             }
         })?;
-        let (catalog, incarnations, queues) = Default::default();
+        let (catalog, incarnations, queues, keys) = Default::default();
         let mut source =
-            Self { frames, peeked: None, catalog, incarnations, queues, latest_ms: 0, now_ms, expired: 0, paused: 0 };
+            Self { frames, peeked: None, catalog, incarnations, queues, latest_ms: 0, now_ms, expired: 0, paused: 0, keys };
         while let Some(Item::Record(kind, record)) =
             source.next_if(|item| matches!(item, Item::Record(kind, _) if KINDS.contains(kind))).await?
         {
             let mut record = source.renumber(kind, record)?;
             if pauses && kind == Kind::Subscription {
                 source.pause(&mut record)?;
+            }
+            if kind == Kind::Topic {
+                source.keys.add_topic(&record::decode(&record)?);
             }
             source.catalog.add(kind, record)?;
         }
@@ -212,6 +220,7 @@ impl Source {
     /// A batch that agrees with the settings of its queues. Those were read earlier in the backup, and may have changed.
     pub async fn batch(&mut self) -> Result<Option<Batch>, Error> {
         let Some(Item::Batch(mut batch)) = self.next_if(|item| matches!(item, Item::Batch(_))).await? else { return Ok(None) };
+        batch.messages.iter().for_each(|message| self.keys.add_message(message.wire()));
         for time_ms in &mut batch.published_ms {
             // Only a source whose clock was set back has times that decrease.
             self.latest_ms = self.latest_ms.max(*time_ms);
@@ -249,7 +258,7 @@ impl Source {
     pub async fn end(mut self) -> Result<Restored, Error> {
         match self.next().await? {
             Frame::End(summary) if self.catalog.0.is_empty() => {
-                Ok(Restored { summary, expired: self.expired, paused: self.paused })
+                Ok(Restored { summary, expired: self.expired, paused: self.paused, keys: self.keys })
             }
             _ => Err(corrupt("its contents are incomplete or out of order")),
         }

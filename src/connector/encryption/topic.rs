@@ -43,6 +43,11 @@ pub(crate) struct TopicKey<'a> {
 }
 
 impl<'a> TopicKey<'a> {
+    /// The key that the topic names, or else the one that it has last used.
+    pub fn name(self) -> Option<&'a str> {
+        [self.topic.kms_key_name.as_str(), self.history.used.as_str()].into_iter().find(|name| !name.is_empty())
+    }
+
     fn is_binding(self) -> bool {
         !self.history.accepted.is_empty() && self.history.accepted == self.topic.kms_key_name
     }

@@ -129,6 +129,7 @@ impl Batches {
     pub async fn measure(mut self) -> Result<(Totals, Summary), Error> {
         let mut totals = Totals::default();
         while let Some(SharedMessages { topic, messages, recipients }) = self.next().await? {
+            messages.iter().for_each(|message| totals.keys.add_message(message));
             totals.add(topic, messages.iter().map(|message| message.len() as u64).collect(), recipients);
         }
         Ok((totals, self.source.end().await?.summary))

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     broker::engine::bulk::Load,
     model::{SubscriptionName, TopicName, recipients::RECIPIENT_BYTES},
+    recovery::NeededKeys,
 };
 
 /// What some messages add to the byte quotas of one project.
@@ -24,6 +25,8 @@ pub(crate) struct Totals {
     pub loads: BTreeMap<TopicName, Load>,
     /// By the project of the subscriptions.
     pub bytes: BTreeMap<String, AddedBytes>,
+    /// Only a restore collects them.
+    pub keys: NeededKeys,
 }
 
 impl Totals {

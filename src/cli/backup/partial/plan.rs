@@ -8,7 +8,7 @@ use std::{
 use super::Node;
 use crate::{
     broker::Kind,
-    cli::backup::Restore,
+    cli::backup::{Restore, print_keys},
     connector::resources::{
         archived::Archived,
         checkpoints::{Checkpoint, Progress},
@@ -230,6 +230,14 @@ impl<'c> Plan<'c> {
         if !self.restored.is_empty() {
             eprintln!("This continues an interrupted run, which restored {}", count(self.restored.values().sum(), "message"));
         }
+
+        let mut keys = self.contents.totals.keys.clone();
+        for entry in self.missing() {
+            if let Archived::Topic(stored) = &entry.resource {
+                keys.add_topic(stored);
+            }
+        }
+        print_keys(&keys);
     }
 
     /// Fails with every conflict and its remedies, after those that the node has found.
