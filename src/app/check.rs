@@ -10,8 +10,7 @@ use crate::{
     audit::AuditLog,
     auth::IssuerSpec,
     broker::{Kind, engine::pages::Pages},
-    connector::{CustomRoles, record},
-    model::Topic,
+    connector::{CustomRoles, encryption::KeyState, record, resources::topics::StoredTopic},
     settings::{BrokerAddress, Config},
     tls::Acceptor,
 };
@@ -26,7 +25,7 @@ pub(crate) fn files(config: &Config) -> Result<(), Error> {
         node.exports.check_dataset_files()?;
         config.auth.issuers.iter().try_for_each(IssuerSpec::check_key_file).map_err(Error::File)?;
         warn_of_references(preload::validate(config, &node.connector).await?);
-        warn_of_kms_keys(&node).await?;
+        warn_of_missing_keys(&node).await?;
         // Last, with no await after it, so that the background tasks that it spawns never run.
         files::open(config, &AuditLog::default()).map(|parts| warn_of_chains(&parts))
     });
@@ -42,11 +41,15 @@ fn warn_of_chains(parts: &files::Parts) {
     }
 }
 
-async fn warn_of_kms_keys(sandbox: &Core) -> Result<(), Error> {
+async fn warn_of_missing_keys(sandbox: &Core) -> Result<(), Error> {
     let mut topics = Pages::new(sandbox.broker.as_ref(), Kind::Topic, "projects/");
     while let Some(found) = topics.next_record().await? {
-        if record::decode::<Topic>(&found).is_ok_and(|topic| !topic.kms_key_name.is_empty()) {
-            eprintln!("landline: warning: {}: kmsKeyName does not encrypt messages; encrypt the broker's storage", found.name);
+        let state = record::decode::<StoredTopic>(&found).map(|stored| sandbox.connector.encryption.state_of(&stored.key()));
+        if let Ok(KeyState::Missing(key)) = state {
+            let (topic, key) = (&found.name, key.escape_debug());
+            eprintln!(
+                "landline: warning: {topic}: publishes will fail, because ENCRYPTION_KEYS_FILE lacks {key} for its project"
+            );
         }
     }
     Ok(())

@@ -8,6 +8,7 @@ mod consumption;
 mod contention;
 mod controls;
 mod dead_letters;
+mod encryption;
 mod export;
 mod failures;
 pub(crate) mod installation;
@@ -28,6 +29,7 @@ use crate::{
     broker::{Engine, Kind, QueueStats},
     connector::{
         ConnectorError,
+        encryption::KeyState,
         observer::{
             activity::{Consumer, RECENT_MS, Report},
             protected::{Origin, Protected},
@@ -36,6 +38,7 @@ use crate::{
         resources::{
             catalog::{queue_ref, topic_ref},
             dead_letter_topics::has_transforms,
+            topics::StoredTopic,
         },
     },
     model::{
@@ -53,6 +56,8 @@ const WARNING: &str = "warning";
 const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     configuration::attachment,
     configuration::incomplete_topic,
+    encryption::topic_key,
+    encryption::waiting_messages,
     failures::lost_payloads,
     controls::paused,
     controls::waiting_keys,
@@ -86,6 +91,8 @@ const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
 const CHECKS_WHILE_PAUSED: &[fn(&Facts) -> Option<Finding>] = &[
     configuration::attachment,
     configuration::incomplete_topic,
+    encryption::topic_key,
+    encryption::waiting_messages,
     failures::lost_payloads,
     controls::paused,
     configuration::dead_letter_topic,
@@ -187,6 +194,8 @@ struct Facts {
     topic: TopicState,
     has_undo: bool,
     is_topic_incomplete: bool,
+    /// Known only in the diagnosis of a single subscription.
+    topic_key: KeyState,
     retains_audit_records: bool,
     controls: Controls,
     dead_letter_topic: Option<DeadLetterTopic>,
@@ -314,7 +323,9 @@ impl Diagnostics {
         let (stored, version) = self.resources.read_stored(name).await?;
         let (retention_ms, subscription) = (stored.retention_ms(), stored.subscription);
         let (connected, reports) = self.reports(&subscription).await?;
-        let topic = self.resources.catalog.read::<Topic>(Kind::Topic, subscription.topic.as_str()).await?;
+        let topic = self.resources.catalog.read::<StoredTopic>(Kind::Topic, subscription.topic.as_str()).await?;
+        let topic = topic.map(|(stored, _)| stored);
+        let attached = topic.as_ref().filter(|stored| stored.topic.incarnation == subscription.topic_incarnation);
         let backlog = self.operations.backlog(name).await?;
         let now_ms = self.broker.now_ms();
         let sample = if backlog.stats.undelivered_messages == 0 { Vec::new() } else { self.sample(&subscription).await? };
@@ -325,8 +336,9 @@ impl Diagnostics {
         };
         let facts = Facts {
             controls: Controls::of(&subscription.labels),
-            is_topic_incomplete: topic.as_ref().is_some_and(|(topic, _)| topic.labels.contains_key(INCOMPLETE_LABEL)),
-            topic: TopicState::of(&subscription, topic.map(|(topic, _)| topic.incarnation)),
+            is_topic_incomplete: topic.as_ref().is_some_and(|stored| stored.topic.labels.contains_key(INCOMPLETE_LABEL)),
+            topic_key: attached.map_or(KeyState::Plain, |stored| self.resources.encryption.state_of(&stored.key())),
+            topic: TopicState::of(&subscription, topic.as_ref().map(|stored| stored.topic.incarnation)),
             has_undo: !self.options.undo_window.is_zero(),
             dead_letter_topic: self.dead_letter_topic_of(&subscription).await?,
             is_on_dead_letter_topic: false,

@@ -233,6 +233,14 @@ groups:
           summary: "{{ $labels.instance }} cannot reload its {{ $labels.file }} file, and uses the last valid version"
           description: "No change in the file takes effect, not even a revocation. landline diagnose names the file and the error."
           runbook_url: "docs/operating/runbooks.md#landlinefilenotreloaded"
+      - alert: LandlineEncryptionKeyMissing
+        expr: max by (namespace, job, key) (landline_encryption_key_missing) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A node lacks the encryption key {{ $labels.key }}"
+          description: "Publishes that need the key fail, and its messages wait until their retention ends. landline diagnose names them."
+          runbook_url: "docs/operating/runbooks.md#landlineencryptionkeymissing"
       - alert: LandlineCertificateExpiresSoon
         expr: min by (namespace, job, instance, listener) (landline_tls_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
         for: 10m

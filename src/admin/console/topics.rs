@@ -21,6 +21,7 @@ use crate::{
     admin::diagnosis::survey::Survey,
     connector::{
         diagnosis::status::State,
+        encryption::KeyState,
         monitor::inventory::TopicSummary,
         observer::traffic::Flow,
         operations::counters::Totals,
@@ -167,7 +168,7 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
             names::segment(name.as_str())
         ),
         actions,
-        settings: settings(&stored),
+        settings: settings(&stored, context.connector.encryption.state_of(&stored.key())),
         labels: topic.labels.clone().into_iter().collect(),
         transforms: topic.message_transforms.iter().map(|t| (t.function_name.clone(), t.code.clone())).collect(),
         schema,
@@ -194,7 +195,7 @@ fn counters(totals: &Totals, topic: &Topic) -> Vec<(&'static str, String)> {
     counters.into_iter().filter_map(|(label, value)| Some((label, value?))).collect()
 }
 
-fn settings(stored: &StoredTopic) -> Vec<(&'static str, String)> {
+fn settings(stored: &StoredTopic, key: KeyState) -> Vec<(&'static str, String)> {
     let topic = &stored.topic;
     let retention = topic.message_retention_ms.map(format::exact_duration);
     let mut settings = vec![("Message retention", retention.unwrap_or_else(|| "not set".into()))];
@@ -212,9 +213,15 @@ fn settings(stored: &StoredTopic) -> Vec<(&'static str, String)> {
     };
     settings.extend(expiry.map(|text| ("Subscriptions that expire", text)));
 
-    if !topic.kms_key_name.is_empty() {
-        settings.push(("KMS key (not used)", format!("{}. Landline does not encrypt messages with it.", topic.kms_key_name)));
-    }
+    let key = match key {
+        KeyState::Plain => None,
+        KeyState::Encrypted(name) => Some(name),
+        KeyState::Missing(name) => Some(format!("{name}. This node lacks the key, so publishes fail.")),
+        KeyState::Unshared(name) => Some(format!("{name}. Another node lacks the key, so it encrypts nothing.")),
+        KeyState::Ignored(name) => Some(format!("{name}. The key has not been created, so it encrypts nothing.")),
+    };
+    settings.extend(key.map(|text| ("Encryption key", text)));
+
     if let Some(schema) = &topic.schema_settings {
         settings.push(("Encoding", format!("{:?}", schema.encoding)));
     }

@@ -1,6 +1,6 @@
 //! Collects the metrics at the moment of a scrape.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Instant};
+use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed, time::Instant};
 
 use super::{
     families::{self, Family, Values},
@@ -10,7 +10,7 @@ use super::{
 use crate::{
     admin::{Admin, access::Visible, diagnosis::quotas::QuotaStatus},
     broker::{self, MetricValue},
-    connector::{Connector, ConnectorError},
+    connector::{Connector, ConnectorError, encryption::KeyState},
     model::meter::HistogramView,
     telemetry::{
         Signal,
@@ -97,6 +97,7 @@ impl Admin {
             if let Err(error) = resources(text, connector).await {
                 tracing::debug!(%error, "topics and subscriptions are left out of the metrics");
             }
+            encryption(text, connector);
             quotas(text, &self.quotas(&connector.observer.quotas.reports(Instant::now()), &Visible::All));
 
             head(text, &families::UNDO_BYTES);
@@ -218,6 +219,30 @@ fn reloads(text: &mut dyn Sink) {
     for kind in FileKind::ALL {
         let has_failed = failures.iter().any(|(failed, _)| *failed == kind);
         text.sample(families::RELOAD_FAILED.name, &[("file", kind.label())], f64::from(u8::from(has_failed)));
+    }
+}
+
+fn encryption(text: &mut dyn Sink, connector: &Connector) {
+    let encryption = &connector.encryption;
+    let topics: Vec<_> = connector.monitor.inventory.resources().topics.values().cloned().collect();
+
+    let mut missing: BTreeSet<_> = encryption.waits().into_iter().map(|wait| wait.key).collect();
+    for topic in topics {
+        if let KeyState::Missing(key) = encryption.state_of(&topic.settings.key()) {
+            missing.insert(key);
+        }
+    }
+    head(text, &families::ENCRYPTION_KEY_MISSING);
+    for key in &missing {
+        text.sample(families::ENCRYPTION_KEY_MISSING.name, &[("key", key.as_str())], 1.0);
+    }
+
+    for (family, counter) in [
+        (&families::ENCRYPTION_REJECTED, &encryption.counters.rejected_publishes),
+        (&families::ENCRYPTION_DEFERRED, &encryption.counters.deferred_messages),
+        (&families::ENCRYPTION_ERASED, &encryption.counters.erased_messages),
+    ] {
+        one(text, family, &[], counter.load(Relaxed) as f64);
     }
 }
 

@@ -444,6 +444,30 @@ pub(crate) static RELOAD_FAILED: Fixed = fixed(
     "file",
     "1 while the node cannot reload a file of this kind, and uses its last valid version",
 );
+pub(crate) static ENCRYPTION_KEY_MISSING: Fixed = fixed(
+    "landline_encryption_key_missing",
+    Kind::Gauge,
+    "key",
+    "1 for each encryption key that a topic or a delivery needs and the node cannot use; no sample otherwise",
+);
+pub(crate) static ENCRYPTION_REJECTED: Fixed = fixed(
+    "landline_encryption_rejected_publishes_total",
+    Kind::Counter,
+    "",
+    "Publish requests that were rejected for lack of an encryption key",
+);
+pub(crate) static ENCRYPTION_DEFERRED: Fixed = fixed(
+    "landline_encryption_deferred_messages_total",
+    Kind::Counter,
+    "",
+    "Deliveries that were put off for lack of an encryption key",
+);
+pub(crate) static ENCRYPTION_ERASED: Fixed = fixed(
+    "landline_encryption_erased_messages_total",
+    Kind::Counter,
+    "",
+    "Messages that left a backlog because their key version was destroyed",
+);
 pub static RESOURCES: Fixed = fixed("landline_resources", Kind::Gauge, "kind", "Topics and subscriptions of the whole broker");
 pub static UNLISTED: Fixed = fixed(
     "landline_metered_out",
@@ -499,6 +523,10 @@ pub fn markdown() -> String {
         &UNDO_BYTES,
         &KEY_EXPIRY,
         &RELOAD_FAILED,
+        &ENCRYPTION_KEY_MISSING,
+        &ENCRYPTION_REJECTED,
+        &ENCRYPTION_DEFERRED,
+        &ENCRYPTION_ERASED,
         &RESOURCES,
         &UNLISTED,
     ];

@@ -338,6 +338,28 @@ causes! {
             see: "the [runbook](runbooks.md#landlinetopicincomplete)",
             metric: "`landline_topic_incomplete`",
         }
+        ENCRYPTION_KEY_MISSING {
+            name: "encryption_key_missing",
+            when: "A node lacks the key of a topic, or the version that encrypted a stored message.",
+            remedy: "Give every node the copy of `ENCRYPTION_KEYS_FILE` that has the key and lists the project. If the key \
+                     never existed, run `landline encryption-keys create`. A new key cannot decrypt earlier messages.",
+            see: "the [runbook](runbooks.md#landlineencryptionkeymissing)",
+            metric: "`landline_encryption_key_missing`",
+        }
+        ENCRYPTION_KEY_UNSHARED {
+            name: "encryption_key_missing",
+            when: "Another running node lacks the topic's key, or runs release 0.9.0.",
+            remedy: "Upgrade every node, and give each the same `ENCRYPTION_KEYS_FILE`. Until then, a topic that has never \
+                     needed a key stores plain text, and any other rejects publishes.",
+            metric: "`landline_encryption_rejected_publishes_total`",
+        }
+        TOPIC_KEY_UNUSED {
+            name: "topic_key_unused",
+            when: "The topic has a `kms_key_name` from an earlier release, and that key has not been created.",
+            remedy: "Create the key with `landline encryption-keys create`, or clear the topic's `kms_key_name`.",
+            see: "[Encrypting messages](encryption.md#upgrades-and-rollbacks)",
+            metric: "None",
+        }
         PAUSED {
             name: "paused",
             when: "The subscription is [paused](../using/pausing.md#pause-a-subscription).",

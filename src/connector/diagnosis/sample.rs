@@ -7,6 +7,7 @@ use crate::{
     broker::DeliveryState,
     connector::{
         ConnectorError,
+        encryption::{KeyLabel, key_of},
         observer::protected::{FromBacklog, Protected},
         operations::{
             backlog::Schedule,
@@ -32,6 +33,8 @@ pub(super) struct Sampled {
     pub ordering_key: Option<Protected<String, FromBacklog>>,
     /// The subscription that the attributes of a dead letter name. Any publisher can set those.
     pub source: Option<Protected<SubscriptionName, FromBacklog>>,
+    /// The version that this node would need to decrypt the message.
+    pub missing_key: Option<KeyLabel>,
 }
 
 impl From<PeekedMessage> for Sampled {
@@ -39,7 +42,7 @@ impl From<PeekedMessage> for Sampled {
         let PeekedMessage { place, standing, failures, message_id, publish_time_ms, message } = peeked;
         let ordering_key = Some(message.ordering_key()).filter(|key| !key.is_empty()).map(|key| key.to_owned().into());
         let source = dead_letter::source_of(&message).map(Protected::from);
-        Self { place, standing, failures, message_id, publish_time_ms, ordering_key, source }
+        Self { place, standing, failures, message_id, publish_time_ms, ordering_key, source, missing_key: key_of(message.wire()) }
     }
 }
 
@@ -70,6 +73,9 @@ impl Diagnostics {
                 _ => break,
             }
         }
+
+        // These leave the backlog by themselves.
+        sample.retain(|sampled| !sampled.missing_key.as_ref().is_some_and(|label| self.resources.encryption.is_erased(label.id)));
         Ok(sample)
     }
 }

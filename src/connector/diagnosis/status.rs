@@ -15,6 +15,7 @@ use crate::{
     broker::QueueStats,
     connector::{
         ConnectorError,
+        encryption::KeyState,
         observer::{
             ConsumerCounts, NodeReport,
             activity::{Consumer, ConsumerKind, Report},
@@ -209,6 +210,7 @@ impl Diagnostics {
             scheduled,
             is_throttled,
             lost_messages: 0,
+            topic_key: KeyState::Plain,
             sample: Vec::new(),
             reports,
             connected: Consumers { consumers, nodes: Vec::new(), unreachable_nodes: observations.missing.clone() },

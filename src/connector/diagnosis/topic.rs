@@ -1,13 +1,13 @@
 //! What is wrong with a topic itself. It may have no subscription whose diagnosis would say so.
 
-use super::{ERROR, Finding, WARNING, causes};
+use super::{ERROR, Finding, WARNING, causes, encryption};
 use crate::{
-    connector::resources::topics::StoredTopic,
+    connector::{encryption::Encryption, resources::topics::StoredTopic},
     model::labels::{Holder, INCOMPLETE_LABEL},
     rules::{expiry::ExpiryRule, misspelled_labels},
 };
 
-pub(crate) fn findings(stored: &StoredTopic) -> Vec<Finding> {
+pub(crate) fn findings(stored: &StoredTopic, keys: &Encryption) -> Vec<Finding> {
     let labels = &stored.topic.labels;
 
     let incomplete = labels.contains_key(INCOMPLETE_LABEL).then(|| Finding {
@@ -32,7 +32,7 @@ pub(crate) fn findings(stored: &StoredTopic) -> Vec<Finding> {
         evidence: warnings.iter().map(|warning| format!("On this topic, {warning}")).collect(),
     });
 
-    [incomplete, unchecked, misspelled].into_iter().flatten().collect()
+    [incomplete, encryption::of_topic(&keys.state_of(&stored.key())), unchecked, misspelled].into_iter().flatten().collect()
 }
 
 /// `gaps` name the nodes whose use of the subscriptions is unknown.

@@ -202,6 +202,23 @@ def invalid_policy(site: Installation) -> Iterator[None]:
     policy.write_text("projects: {shop: [{role: roles/pubsub.veiwer, members: []}]}", encoding="utf-8")
 
 
+def lost_encryption_key(site: Installation) -> Iterator[None]:
+    keys = site.directory / "encryption-keys.yaml"
+    site.settings["ENCRYPTION_KEYS_FILE"] = str(keys)
+    name = f"projects/{site.name}/locations/global/keyRings/landline/cryptoKeys/default"
+    subprocess.run(site.command("encryption-keys", "create", name, "--default"), capture_output=True, check=True)
+    site.start()
+    site.subscribe("billing")
+    site.publish()
+    site.call("POST", "subscriptions/billing:acknowledge", ackIds=site.pull("billing"))
+    yield
+
+    site.node_process.close()
+    keys.write_text("{keys: {}, format: 1}", encoding="utf-8")
+    site.start()
+    yield from traffic(site)
+
+
 def unsynced(site: Installation) -> Iterator[None]:
     site.settings["DURABILITY"] = "none"
     site.start()
@@ -234,6 +251,7 @@ ON_EVERY_BROKER: dict[Incident, set[str]] = {
     over_quota: {"QuotaNearLimit", "QuotaExceeded"},
     old_key: {"KeyExpiresSoon"},
     invalid_policy: {"FileNotReloaded"},
+    lost_encryption_key: {"EncryptionKeyMissing"},
     unsynced: {"DurabilityAtRisk"},
     full: {"ShortOfSpace", "LargestBacklog", "BackupFailed"},
     neglected: {"CertificateExpiresSoon", "FilesRunOut", "HandshakesFail"},
@@ -264,6 +282,7 @@ DIAGNOSES: dict[str, tuple[str, int | None]] = {
     "QuotaExceeded": ("ERROR quota", 2),
     "KeyExpiresSoon": ("WARNING key_expiring", 0),
     "FileNotReloaded": ("ERROR file_not_reloaded", 2),
+    "EncryptionKeyMissing": ("ERROR encryption_key_missing", 2),
     "DurabilityAtRisk": ("WARNING durability_at_risk", 0),
     "ShortOfSpace": ("ERROR broker_full", 2),
     "LargestBacklog": ("The largest backlog is in", 2),

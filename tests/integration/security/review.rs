@@ -15,7 +15,7 @@ for_every_backend!(
     #[before_commit(Embedded)]
     every_grant_is_listed_with_its_source
 );
-for_one_backend!(a_key_can_expire, a_kms_key_is_shown_as_unused);
+for_one_backend!(a_key_can_expire, a_missing_encryption_key_is_named);
 
 async fn a_key_can_expire(backend: Backend) {
     let site = Site::start(backend, &[]).await;
@@ -58,12 +58,14 @@ async fn every_grant_is_listed_with_its_source(backend: Backend) {
     assert!(root.starts_with("projects/*") && root.contains("by AUTH_ADMINS") && root.contains("actAs"), "{root}");
 }
 
-async fn a_kms_key_is_shown_as_unused(backend: Backend) {
-    let site = Site::start(backend, &[]).await;
-    let topic = json!({"name": "projects/p1/topics/cards", "kmsKeyName": "projects/p1/locations/eu/keyRings/r/cryptoKeys/k"});
-    site.as_root("PUT p1/topics/cards", topic.clone()).await;
-    fs::write(site.security.path("preload.json"), json!({"topics": [topic]}).to_string()).unwrap();
+async fn a_missing_encryption_key_is_named(backend: Backend) {
+    let key = "projects/p1/locations/eu/keyRings/r/cryptoKeys/k";
+    let mut preload = tempfile::NamedTempFile::new().unwrap();
+    serde_json::to_writer(&mut preload, &json!({"topics": [{"name": "projects/p1/topics/cards", "kmsKeyName": key}]})).unwrap();
+    let path = preload.path().to_str().unwrap();
+    let site = Site::start(backend, &[("PRELOAD_FILE", path)]).await;
 
-    assert!(site.get("viewer", "/topics/p1/cards").await.1.contains("does not encrypt"));
-    assert!(site.run("check-config --set PRELOAD_FILE=preload.json").1.contains("cards: kmsKeyName does not encrypt"));
+    assert!(site.get("viewer", "/topics/p1/cards").await.1.contains("This node lacks the key"));
+    let (code, output) = site.run(&format!("check-config --set PRELOAD_FILE={path}"));
+    assert!(code == 0 && output.contains("cards: publishes will fail") && output.contains(key), "{output}");
 }

@@ -1,6 +1,9 @@
 //! What a node can tell about itself without a request. The thresholds are those of the alert rules.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use crate::{
     admin::{Admin, metrics::process},
@@ -11,6 +14,7 @@ use crate::{
             installation::{NodeChecks, NodeFinding},
             status::State,
         },
+        encryption::Wait,
     },
     model::text::count,
     util::text_file::reload_status,
@@ -62,11 +66,27 @@ fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
 
     let findings = [
         full,
+        finding(causes::ENCRYPTION_KEY_MISSING, State::Error, "A node lacks an encryption key.", missing_keys(connector)),
         finding(causes::CORRUPT_DATA, State::Error, "The broker has found corrupt data.", corrupt),
         finding(causes::STALE_SENTINELS, State::Warning, "Unreachable Sentinels count towards the majority.", stale),
         finding(causes::DURABILITY_AT_RISK, risk_severity, "A failure of a server can lose confirmed messages.", risks),
     ];
     findings.into_iter().flatten().collect()
+}
+
+/// One line for each key or version, however many topics and subscriptions need it.
+fn missing_keys(connector: &Connector) -> Vec<String> {
+    let mut resources = BTreeMap::<_, Vec<_>>::new();
+    for Wait { resource, key, version } in connector.encryption.waits() {
+        let needed = version.map_or_else(|| key.clone(), |version| format!("version {version} of {key}"));
+        resources.entry(needed).or_default().push(resource);
+    }
+
+    let describe = |(needed, resources): (String, Vec<String>)| match resources.len() - 1 {
+        0 => format!("{} needs {needed}", resources[0]),
+        others => format!("{} and {} need {needed}", resources[0], count(others as u64, "other resource")),
+    };
+    resources.into_iter().map(describe).collect()
 }
 
 fn files() -> impl Iterator<Item = NodeFinding> {
