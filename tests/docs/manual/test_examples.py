@@ -12,7 +12,7 @@ import tempfile
 import threading
 import unittest
 
-from pages import code_blocks
+from pages import ROOT, code_blocks
 from support import BINARY, free_port
 
 PORTS = ["8085", "8086", "9090", "9091", "6379", "6380"]
@@ -175,6 +175,50 @@ class Examples(unittest.TestCase):
         self.assertRegex(output, r"orders.json: key \w+ of serviceAccount:orders@shop.example")
         key = json.loads((self.directory / "key.json").read_text(encoding="utf-8"))
         self.assertRegex(key["token_uri"], r"^https://localhost:\d+/token$")
+
+    def test_encryption(self) -> None:
+        page = "docs/operating/encryption.md"
+        [destroy] = re.findall(r"^ +(landline encryption-keys destroy .+)$", (ROOT / page).read_text(encoding="utf-8"), re.MULTILINE)
+        erased = "curl -s localhost:9090/metrics | grep '^landline_encryption_erased_messages_total 1$'"
+        # Until the node has reloaded the file, it still delivers the message.
+        unreadable = "while landline peek shop/billing | grep -q card-4111; do sleep 0.2; done"
+        pull = f"until {erased}; do landline subscriptions pull shop/billing --return-immediately; sleep 0.2; done"
+        output = self.shell(*code_blocks(page, "sh"), destroy, unreadable, pull, "landline wait shop/billing")
+
+        self.assertEqual(output.count("card-4111"), 1, output)
+        self.assertRegex(output, r"(?s)data: card-4111.*version 2 +\w{16} +enabled.*Destroyed version 1")
+        self.assertIn(code_blocks(page, "text")[0], output)
+
+    def test_removing_one_message(self) -> None:
+        find, move = code_blocks("docs/operating/security.md", "sh", "Summary for reviewers")
+        (self.directory / "password").write_text("a password for the test")
+        self.shell(
+            "export CONNECTORS_GCP_ADMIN_PASSWORD_FILE=password",
+            in_another_terminal("landline serve --set PRELOAD=shop,orders:billing 2>node.log"),
+            "landline topics publish shop/orders --message order-1041",
+            "ID=$(landline topics publish shop/orders --message order-1042 --format 'value(messageIds)')",
+            find,
+            move,
+            "for id in billing quarantine; do landline subscriptions pull shop/$id --limit 9 --format 'value(message.data)' >$id; done",
+        )
+
+        received = [(self.directory / name).read_text(encoding="utf-8") for name in ("billing", "quarantine")]
+        self.assertEqual(received, ["order-1041\n", "order-1042\n"])
+
+    def test_the_role_that_cannot_delete_a_topic(self) -> None:
+        page = "docs/operating/security.md"
+        (self.directory / "policy.yaml").write_text(code_blocks(page, "yaml", "Summary for reviewers")[0], encoding="utf-8")
+        certificates, node, *_ = code_blocks(page, "sh", "Example setup")
+        output = self.shell(
+            certificates,
+            "export CONNECTORS_GCP_AUTH_POLICY_FILE=policy.yaml",
+            node.replace("landline serve", "landline keys create --out team.json --email team@shop.example\nlandline serve"),
+            'team() { landline "$@" --endpoint https://localhost:8085 --ca-file ca.crt --key-file team.json; }',
+            "team topics create shop/orders; team subscriptions create shop/billing --topic orders",
+            "team topics publish shop/orders --message hello; team subscriptions pull shop/billing --auto-ack",
+            "team subscriptions delete shop/billing; team topics delete shop/orders || team topics describe shop/orders",
+        )
+        self.assertIn("Permission 'pubsub.topics.delete' denied", output)
 
     def test_undo_and_recovery(self) -> None:
         undo, recovery = "docs/operating/undo.md", "docs/operating/recovery.md"
