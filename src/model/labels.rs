@@ -79,7 +79,7 @@ labels! {
             name: "landline-unread",
             holder: Subscription,
             value: "`expire`",
-            effect: "Lets [unread messages](../using/flow-control.md#unread-messages) expire at their ack deadlines.",
+            effect: "Lets [unread messages](streams.md#unread-messages) expire at their ack deadlines.",
         }
         DEDUPLICATE_LABEL {
             name: "landline-deduplicate-by",

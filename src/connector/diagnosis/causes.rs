@@ -103,7 +103,7 @@ causes! {
         }
         MESSAGES_UNREAD {
             name: "messages_unread",
-            when: "Messages wait [unread](../using/flow-control.md#unread-messages) for a busy client while another stream is \
+            when: "Messages wait [unread](../reference/streams.md#unread-messages) for a busy client while another stream is \
                    idle, or for five minutes.",
             remedy: "Change the client's setting that the evidence names, so that it is sent only the jobs that it can start. \
                      To let such messages expire instead, which can repeat jobs, set the label `landline-unread=expire`.",

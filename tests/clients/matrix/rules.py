@@ -35,7 +35,7 @@ COSTS = [
     ),
     Cost(
         "node-js-limit-after-restart",
-        "using/flow-control.md#a-workers-limit-after-a-reconnect",
+        "reference/streams.md#a-workers-limit-after-a-reconnect",
         lambda cell: cell.client in NODE_JS and cell.event in ("rolling-restart", "killed-node"),
         limit_factor=lambda _: 2,
     ),
@@ -49,32 +49,32 @@ COSTS = [
     ),
     Cost(
         "limit-after-purge",
-        "using/flow-control.md#seeks-and-purges",
+        "reference/streams.md#seeks-and-purges",
         lambda cell: cell.client in (*NODE_JS, *GENERATED, "ruby") and cell.event == "purge",
         limit_factor=lambda _: 2,
     ),
     Cost(
         "stream-closes-after-purge",
-        "using/flow-control.md#seeks-and-purges",
+        "reference/streams.md#seeks-and-purges",
         lambda cell: cell.event == "purge" and cell.has_reconnects,
         excuses=("repeats without a fault",),
     ),
     Cost(
         "unextended-jobs-after-reconnect",
-        "using/flow-control.md#a-workers-limit-after-a-reconnect",
+        "reference/streams.md#a-workers-limit-after-a-reconnect",
         lambda cell: cell.client in GENERATED and cell.has_reconnects,
         excuses=TOO_MANY_AT_ONCE,
     ),
     Cost(
         "node-js-unrecognized-on-another-node",
-        "using/flow-control.md#behind-an-http-proxy",
+        "reference/streams.md#behind-an-http-proxy",
         lambda cell: cell.client in NODE_JS and cell.balancer in HTTP_PROXIES and not cell.is_sticky and cell.has_reconnects,
         excuses=TOO_MANY_AT_ONCE,
     ),
     # In these two, chance decides how often a job is sent to the hung worker, in the twin too.
     Cost(
         "attempts-at-a-hung-worker",
-        "using/flow-control.md#when-a-connection-fails",
+        "reference/streams.md#when-a-connection-fails",
         lambda cell: cell.event == "hung-worker",
         excuses=("more lost attempts",),
     ),
