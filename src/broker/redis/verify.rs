@@ -1,4 +1,4 @@
-//! Checks the invariants in docs/contributing/internals.md, and removes leaked keys, while nodes are running.
+//! Checks the invariants in docs/contributing/engines.md, and removes leaked keys, while nodes are running.
 //!
 //! The checker takes no lock, and relies on the order of its reads. An owner is stored no later than its keys, and IDs are never
 //! reused. A key has therefore leaked if it exists without an expiry both before and after a search that finds no owner.

@@ -1,4 +1,4 @@
--- Stores, shares and removes payloads. docs/contributing/internals.md has the rules.
+-- Stores, shares and removes payloads. docs/contributing/engines.md has the rules.
 --
 -- A *holder* is an index that refers to payloads: an open queue, or the result of `of_queue` or `of_topic`. An *entry* is any
 -- table with a payload's ID and its chunk's flags.
