@@ -396,7 +396,7 @@ causes! {
         }
         EXPIRY_UNCHECKED {
             name: "expiry_unchecked",
-            when: "Release 0.8.0 or earlier has stored a topic's [labels for expiry](../using/leftovers.md), so they have no effect.",
+            when: "A topic's [labels for expiry](../using/leftovers.md) were stored without a check of permissions, so they have no effect.",
             remedy: "Check the values, and set the labels again with `landline topics update TOPIC --update-labels`, as a caller \
                      who may delete the project's subscriptions. Change no other label in that command. Or remove them.",
             metric: "None",
