@@ -13,12 +13,13 @@ use crate::{
     connector::{CustomRoles, encryption::KeyState, record, resources::topics::StoredTopic},
     settings::{BrokerAddress, Config},
     tls::Acceptor,
+    util::task,
 };
 
 /// Reads every file that `serve` would, and reports the first error in the same words. Opens no port and no broker.
 pub(crate) fn files(config: &Config) -> Result<(), Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
-    let checked = runtime.block_on(async {
+    let checked = task::block_on(&runtime, async {
         config.broker.engine().check_url().map_err(Error::BrokerUrl)?;
         config.broker.check_choice().map_err(Error::BrokerUrl)?;
         let node = empty_node(config).await?;

@@ -8,11 +8,12 @@ use crate::{
     settings::Config,
     telemetry::requests::Requests,
     tools::bench::baseline,
+    util::task,
 };
 
 pub(crate) fn serve_until_signal(config: &Config) -> Result<(), Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
-    runtime.block_on(run(config))
+    task::block_on(&runtime, run(config))
 }
 
 async fn run(config: &Config) -> Result<(), Error> {

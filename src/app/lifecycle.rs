@@ -34,6 +34,7 @@ use crate::{
     },
     settings::Config,
     telemetry::requests::Requests,
+    util::task,
 };
 
 /// The name that `LOG` filters use for this module.
@@ -65,7 +66,7 @@ pub(super) fn block_on(config: &Config, node: impl Future<Output = Result<(), Er
     config.apply_to_process();
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
-    let result = runtime.block_on(node);
+    let result = task::block_on(&runtime, node);
     runtime.shutdown_background();
     result.map_err(|error| files::blame(config, error))
 }

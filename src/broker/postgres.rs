@@ -63,7 +63,7 @@ use super::{
         room::{Fetched, Room},
     },
 };
-use crate::budget::Pools;
+use crate::{budget::Pools, util::task};
 
 const MAX_THREADS: usize = 8;
 /// How long closing waits for calls in flight.
@@ -160,7 +160,9 @@ impl Postgres {
             }
             Some(queue) => self.node.call(&queue, |reply| Call::Change(change, None, reply)).await?,
             // A busy caller must not keep the catalog locked.
-            None => self.node.runtime.spawn(catalog::change(self.node.clone(), change)).await.map_err(|_| closed())??,
+            None => {
+                self.node.runtime.spawn(task::boxed(catalog::change(self.node.clone(), change))).await.map_err(|_| closed())??
+            }
         };
         self.node.record_changed(kind, name, version);
 

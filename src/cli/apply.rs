@@ -20,6 +20,7 @@ use crate::{
             describe_replaced,
         },
     },
+    util::task,
 };
 
 /// Separates the lines of an error.
@@ -119,7 +120,7 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
     }
 
     let runtime = crate::cli::runtime()?;
-    runtime.block_on(async {
+    task::block_on(&runtime, async {
         let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(ApplyError::Target)?.open();
         let caller = Caller::remote(connection.clone())?;
         let plan = Plan::make(&document, &caller, &apply.prune).await;

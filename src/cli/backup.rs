@@ -42,7 +42,7 @@ use crate::{
     broker::{Engine, EngineError},
     recovery::{self, Error, NeededKeys, Restored, Summary, archive::Reader},
     settings::{Config, Effective, keys::ENVIRONMENT_PREFIX, masked},
-    util::platform,
+    util::{platform, task},
 };
 
 /// An online backup fails if the node sends nothing for this long.
@@ -213,13 +213,14 @@ fn write(options: &Backup, settings: &Config) -> Result<(), Error> {
 
     let (runtime, engine) = (runtime()?, settings.broker.engine());
     let is_direct = options.admin.endpoint.explicit().is_none();
-    let opened = is_direct.then(|| runtime.block_on(engine.open_read_only())).transpose().map_err(|error| match error {
-        EngineError::Unavailable(text) if !engine.is_external() => {
-            Error::Rejected(format!("{text}; check BROKER_URL, or use --admin to back up a running node"))
-        }
-        error => error.into(),
-    })?;
-    let chunks = runtime.block_on(async {
+    let opened =
+        is_direct.then(|| task::block_on(&runtime, engine.open_read_only())).transpose().map_err(|error| match error {
+            EngineError::Unavailable(text) if !engine.is_external() => {
+                Error::Rejected(format!("{text}; check BROKER_URL, or use --admin to back up a running node"))
+            }
+            error => error.into(),
+        })?;
+    let chunks = task::block_on(&runtime, async {
         let chunks = match &opened {
             Some(opened) => recovery::export(opened.broker.clone()).boxed(),
             None => download(&options.admin, settings).await?,
@@ -229,7 +230,7 @@ fn write(options: &Backup, settings: &Config) -> Result<(), Error> {
     let archive = SyncIoBridge::new_with_handle(StreamReader::new(chunks), runtime.handle().clone());
     let saved = save(options, &destination, encryptor, archive);
     if let Some(opened) = opened {
-        runtime.block_on(opened.close());
+        task::block_on(&runtime, opened.close());
     }
     let (summary, path) = saved?;
     let source = options.admin.endpoint.explicit().map_or_else(|| settings.broker.to_string(), masked);
@@ -356,7 +357,7 @@ fn read(options: &Restore, settings: &Config) -> Result<Restored, Error> {
     if is_verified {
         let bar = progress("Verifying", input.length);
         let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        let rehearsed = runtime.block_on(recovery::rehearse(input.read(&bar)?, now_ms, options.paused));
+        let rehearsed = task::block_on(&runtime, recovery::rehearse(input.read(&bar)?, now_ms, options.paused));
         bar.finish_and_clear();
 
         let rehearsed = rehearsed?;
@@ -376,7 +377,7 @@ fn read(options: &Restore, settings: &Config) -> Result<Restored, Error> {
 
     let bar = progress("Restoring", input.length);
     let archive = input.read(&bar)?;
-    let restored = runtime.block_on(async {
+    let restored = task::block_on(&runtime, async {
         let broker = open(settings).await?;
         let restored = recovery::restore(archive, broker.as_ref(), options.paused, &mut announce).await;
         broker.close().await;

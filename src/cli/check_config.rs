@@ -19,7 +19,7 @@ use crate::{
     app::{self, check},
     broker::{EngineError, factory::Probed},
     settings::{Config, Effective, keys::file_paths},
-    util::text_file,
+    util::{task, text_file},
 };
 
 /// How long an external broker has to report its configuration.
@@ -76,7 +76,8 @@ pub(crate) fn print(effective: &Effective) -> Result<(), CommandError> {
 fn probe(config: &Config) -> Result<Result<Probed, ProbeError>, CommandError> {
     let runtime = crate::cli::runtime()?;
     let options = config.engine_options();
-    let probed = runtime.block_on(async { tokio::time::timeout(PROBE_TIMEOUT, config.broker.engine().probe(&options)).await });
+    let probed =
+        task::block_on(&runtime, async { tokio::time::timeout(PROBE_TIMEOUT, config.broker.engine().probe(&options)).await });
     // A DNS lookup may still be blocking a thread.
     runtime.shutdown_background();
 

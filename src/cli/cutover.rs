@@ -9,13 +9,13 @@ use super::CommandError;
 use crate::{
     app::{EXIT_CUT_SHORT, signals::Signals},
     tools::mirror::cutover::{self, Options},
-    util::platform,
+    util::{platform, task},
 };
 
 /// After a signal, the cutover leaves one side delivering. A second signal exits at once.
 pub(super) fn run(options: &Options) -> Result<(), CommandError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(CommandError::System)?;
-    runtime.block_on(async {
+    task::block_on(&runtime, async {
         let mut signals = Signals::new().map_err(CommandError::System)?;
         let stop = CancellationToken::new();
         stop_on_hangup(stop.clone()).map_err(CommandError::System)?;

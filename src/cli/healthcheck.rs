@@ -16,6 +16,7 @@ use crate::{
     model::text::with_causes,
     settings::Config,
     tls::{Client, Trust},
+    util::task,
 };
 
 /// Arguments of `landline healthcheck`.
@@ -75,7 +76,7 @@ pub(crate) fn run(check: &Healthcheck, mut config: Config) -> Result<(), Command
     let client = client(check, &config)?;
     let runtime = crate::cli::runtime()?;
     let limit = Duration::from_secs(check.timeout_seconds);
-    let status = runtime.block_on(async { tokio::time::timeout(limit, ask(&address, client)).await });
+    let status = task::block_on(&runtime, async { tokio::time::timeout(limit, ask(&address, client)).await });
 
     let source = match status {
         Ok(Ok(ServingStatus::Serving)) => {

@@ -20,6 +20,7 @@ use crate::{
             },
         },
     },
+    util::task,
 };
 
 /// Arguments of `landline import`.
@@ -96,7 +97,7 @@ pub(crate) fn run(import: &Import) -> Result<(), CommandError> {
     let mut document = match &import.from {
         Some(endpoint) => {
             let runtime = crate::cli::runtime()?;
-            runtime.block_on(from_endpoint(import, endpoint))?
+            task::block_on(&runtime, from_endpoint(import, endpoint))?
         }
         None => from_files(import)?,
     };

@@ -15,6 +15,7 @@ use super::{
 use crate::{
     model::{NameError, SubscriptionName},
     settings::Config,
+    util::task,
 };
 
 /// Arguments of `landline inspect`.
@@ -48,7 +49,7 @@ pub(crate) fn inspect(asked: &Inspect, config: &Config) -> Result<(), CommandErr
     let name = parsed.map_err(|error| InspectError::InvalidName(asked.subscription.clone(), error))?.to_string();
 
     let runtime = crate::cli::runtime()?;
-    let text = runtime.block_on(report::describe(config, &name));
+    let text = task::block_on(&runtime, report::describe(config, &name));
     let text = text.map_err(|error| InspectError::Report(asked.subscription.clone(), error))?;
 
     let mut out = std::io::stdout().lock();

@@ -7,6 +7,7 @@ use super::CommandError;
 use crate::{
     app::{EXIT_CUT_SHORT, signals::Signals},
     tools::mirror::{self, Options},
+    util::task,
 };
 
 /// Copies until SIGTERM or SIGINT, then drains. A second signal ends at once.
@@ -15,7 +16,7 @@ use crate::{
 /// What keeps it from copying.
 pub(crate) fn run(options: &Options) -> Result<(), CommandError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(CommandError::System)?;
-    runtime.block_on(async {
+    task::block_on(&runtime, async {
         let mut signals = Signals::new().map_err(CommandError::System)?;
         let stop = CancellationToken::new();
         let stopped = stop.clone();

@@ -16,7 +16,7 @@ use super::{
     admin_client::{AdminClient, AdminError, AdminOptions, DefaultProject, escape, full_name},
     terminal::{OutputError, print, printable},
 };
-use crate::settings::Config;
+use crate::{settings::Config, util::task};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OperationError {
@@ -108,9 +108,9 @@ impl Selection {
 pub(super) fn run(operation: &impl Operation, config: &Config) -> Result<Conclusion, CommandError> {
     let (name, admin) = operation.target();
     let runtime = crate::cli::runtime()?;
-    let config = runtime.block_on(admin.endpoint.follow_environment(config))?;
-    let client = runtime.block_on(AdminClient::new(admin, &config))?;
+    let config = task::block_on(&runtime, admin.endpoint.follow_environment(config))?;
+    let client = task::block_on(&runtime, AdminClient::new(admin, &config))?;
 
-    let result = runtime.block_on(operation.run(&client));
+    let result = task::block_on(&runtime, operation.run(&client));
     result.map_err(|source| CommandError::Operation { resource: name.map(str::to_owned), source })
 }

@@ -12,7 +12,7 @@ use crate::{
     },
     recovery::{self, Error, Restored},
     settings::Config,
-    util::stderr::note,
+    util::{stderr::note, task},
 };
 
 const LOCK_POLL: Duration = Duration::from_millis(200);
@@ -26,7 +26,7 @@ pub(crate) struct Move {
 
 pub(super) fn run(options: &Move, settings: &Config) -> Result<(), CommandError> {
     let runtime = backup::runtime().map_err(CommandError::System)?;
-    let moved = runtime.block_on(relocate(options, settings)).map_err(CommandError::Move)?;
+    let moved = task::block_on(&runtime, relocate(options, settings)).map_err(CommandError::Move)?;
 
     let (directory, broker) = (settings.broker.move_from.display(), &settings.broker);
     note(&match moved {

@@ -11,9 +11,12 @@ use super::{
     finality,
     terminal::OutputError,
 };
-use crate::tools::{
-    client::TargetError,
-    resource_file::{Caller, Document, Failure, Plan},
+use crate::{
+    tools::{
+        client::TargetError,
+        resource_file::{Caller, Document, Failure, Plan},
+    },
+    util::task,
 };
 
 /// Arguments of `landline reset`.
@@ -57,7 +60,7 @@ pub(crate) fn run(reset: &Reset) -> Result<Conclusion, CommandError> {
     reset.destination.check().map_err(ResetError::AmbiguousEndpoint)?;
     eprintln!("landline: reset: project {} at {}", reset.project, reset.destination.target.endpoint);
     let runtime = crate::cli::runtime()?;
-    runtime.block_on(async {
+    task::block_on(&runtime, async {
         let connection = reset.destination.target.dialer(false).await.map_err(ResetError::Target)?.open();
         let caller = Caller::remote(connection.clone())?;
         let snapshots = caller.list(&format!("projects/{}/snapshots", reset.project), "snapshots").await.map_err(wrong)?;

@@ -1,11 +1,11 @@
 //! `landline share-payloads`.
 
 use super::{CommandError, error::UnsuitableBroker};
-use crate::settings::Config;
+use crate::{settings::Config, util::task};
 
 pub(super) fn run(config: &Config) -> Result<(), CommandError> {
     let runtime = crate::cli::runtime()?;
-    let Some(result) = runtime.block_on(config.broker.engine().enable_sharing(&config.engine_options())) else {
+    let Some(result) = task::block_on(&runtime, config.broker.engine().enable_sharing(&config.engine_options())) else {
         return Err(UnsuitableBroker::NoSharing.into());
     };
     result?;

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     admin::responses::{Drained, ErrorBody, Remaining},
     settings::Config,
-    util::stderr::note,
+    util::{stderr::note, task},
 };
 
 /// Time one request waits at most; proxies and clients give up on longer ones.
@@ -73,12 +73,13 @@ pub(crate) fn run(wait: &Wait, config: &Config) -> Result<(), CommandError> {
     let names: Vec<_> = names.iter().map(|name| escape(&full_name(name, "subscriptions"))).collect();
     let path = format!("/drained?subscription={}", names.join("&subscription="));
     let runtime = crate::cli::runtime()?;
-    let mut config = runtime.block_on(wait.admin.endpoint.follow_environment(config)).map_err(WaitError::AdminSetup)?;
+    let mut config = task::block_on(&runtime, wait.admin.endpoint.follow_environment(config)).map_err(WaitError::AdminSetup)?;
 
     // The admin address needs no password for this, and the user may be unable to read its file.
     config.admin.password_file.clear();
-    let client = runtime.block_on(AdminClient::new(&wait.admin, &config)).map_err(WaitError::AdminSetup)?;
-    runtime.block_on(ask(&client, &path, Instant::now() + Duration::from_secs(wait.timeout_seconds))).map_err(CommandError::Wait)
+    let client = task::block_on(&runtime, AdminClient::new(&wait.admin, &config)).map_err(WaitError::AdminSetup)?;
+    task::block_on(&runtime, ask(&client, &path, Instant::now() + Duration::from_secs(wait.timeout_seconds)))
+        .map_err(CommandError::Wait)
 }
 
 async fn ask(client: &AdminClient, path: &str, limit: Instant) -> Result<(), WaitError> {

@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 use tokio::{runtime::Handle, sync::Semaphore};
 
 use super::{Collector, Counts, TelemetryConfig};
-use crate::model::meter::add;
+use crate::{model::meter::add, util::task};
 
 /// Finished spans that can wait for export, by default and at most. A span takes about 1 KiB.
 pub(crate) const QUEUE_SPANS: usize = 8192;
@@ -103,8 +103,11 @@ impl SpanExporter for Exporter {
         let (otlp, spans) = (self.otlp.clone(), batch.len());
         self.capacity.add_permits(spans);
         // The processor's thread has no runtime, which both transports need.
-        let result =
-            self.runtime.spawn(async move { otlp.export(batch).await }).await.unwrap_or(Err(OTelSdkError::AlreadyShutdown));
+        let result = self
+            .runtime
+            .spawn(task::boxed(async move { otlp.export(batch).await }))
+            .await
+            .unwrap_or(Err(OTelSdkError::AlreadyShutdown));
         self.collector.finish_export(result.is_ok(), spans as u64);
         result.inspect_err(|error| self.collector.warn(&error.to_string()))
     }

@@ -13,7 +13,10 @@ use super::{
     queue::calls::Message,
     sql,
 };
-use crate::broker::{Attached, Change, Effect, EngineError, Expect, Kind, MAX_ROUTE_HOLD, QueueRef, Record, Route, TopicRef};
+use crate::{
+    broker::{Attached, Change, Effect, EngineError, Expect, Kind, MAX_ROUTE_HOLD, QueueRef, Record, Route, TopicRef},
+    util::task,
+};
 
 pub fn kind_name(kind: Kind) -> &'static str {
     match kind {
@@ -92,11 +95,11 @@ pub async fn hold_route(node: &Arc<Node>, topic: &TopicRef, released: Cancellati
     node.database.get_for(Purpose::Lookup).await?.call(request).run().await?;
 
     let owner = node.clone();
-    node.runtime.spawn(async move {
+    node.runtime.spawn(task::boxed(async move {
         released.cancelled().await;
         // If this fails, the next release removes the row.
         owner.database.get_for(Purpose::Lookup).await?.call(sql::ReleaseRoute { ticket }).run().await
-    });
+    }));
     Ok(())
 }
 

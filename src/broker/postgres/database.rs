@@ -36,7 +36,7 @@ use self::{
     durability::Durability,
     url::{Host, Url},
 };
-use crate::broker::EngineError;
+use crate::{broker::EngineError, util::task};
 
 const POOL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Firewalls and load balancers silently drop connections that are idle for a few minutes.
@@ -167,7 +167,7 @@ impl Server {
 
     /// Connects on the engine's runtime, because a socket stops working when the runtime that created it ends.
     pub async fn connect(self: &Arc<Self>, listener: Option<Listener>) -> Result<Connection, EngineError> {
-        self.runtime.spawn(self.clone().find_primary(listener)).await.map_err(|_| closed())?
+        self.runtime.spawn(task::boxed(self.clone().find_primary(listener))).await.map_err(|_| closed())?
     }
 
     async fn open(self: &Arc<Self>, host: &Host, listener: Option<Listener>) -> Result<Connection, String> {

@@ -25,7 +25,7 @@ use crate::{
         },
     },
     settings::Config,
-    util::retry::Backoff,
+    util::{retry::Backoff, task},
 };
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,24 +39,23 @@ pub(super) fn restore(only: &str, options: &Restore, settings: &Config) -> Resul
     }
 
     let runtime = runtime()?;
-    let node = runtime.block_on(Node::connect(options, settings))?;
+    let node = task::block_on(&runtime, Node::connect(options, settings))?;
 
     let bar = progress("Verifying", input.length);
-    let contents = runtime.block_on(Contents::read(input.read(&bar)?, only, options.rename.as_deref(), options.paused));
+    let contents = task::block_on(&runtime, Contents::read(input.read(&bar)?, only, options.rename.as_deref(), options.paused));
     bar.finish_and_clear();
     let contents = contents?;
 
-    let mut plan = runtime.block_on(Plan::new(&node, &contents, options))?;
+    let mut plan = task::block_on(&runtime, Plan::new(&node, &contents, options))?;
     plan.print();
-    let needs = runtime.block_on(needs(&plan, &input))?;
-    plan.check(options, runtime.block_on(node.call(Step::Check(needs)))?)?;
+    let needs = task::block_on(&runtime, needs(&plan, &input))?;
+    plan.check(options, task::block_on(&runtime, node.call(Step::Check(needs)))?)?;
     if options.dry_run {
         eprintln!("Would restore {plan}");
         return Ok(());
     }
 
-    runtime
-        .block_on(apply(&node, &mut plan, &input))
+    task::block_on(&runtime, apply(&node, &mut plan, &input))
         .map_err(|error| Error::Rejected(format!("{error}\nThe restore is incomplete. Run the same command to continue it.")))?;
 
     eprintln!("Restored {plan}");

@@ -24,7 +24,7 @@ use crate::{
     cli::{self, CommandError, arguments::Sources, terminal},
     settings::{self, BrokerAddress, Config, Wrong},
     tls,
-    util::{stderr::note, text_file},
+    util::{stderr::note, task, text_file},
 };
 
 /// The names under which the manual keeps files for `landline apply`.
@@ -174,7 +174,7 @@ impl Review<'_> {
     fn check_resources(&self, config: &Config, file: PathBuf) -> Result<(), InitError> {
         let mut config = config.clone();
         config.preload.file = file;
-        Ok(self.runtime.block_on(check::resources(&config))?)
+        Ok(task::block_on(&self.runtime, check::resources(&config))?)
     }
 }
 

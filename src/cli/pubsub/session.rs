@@ -24,6 +24,7 @@ use crate::{
         client::{Connection, Target},
         resource_file::{Caller, Failure, Remote},
     },
+    util::task,
 };
 
 /// The ID of the positional argument that names the resource.
@@ -106,7 +107,7 @@ impl Session {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().map_err(CommandError::System)?;
 
         let google_auth = matches.get_flag("google-auth");
-        let connection = runtime.block_on(async { target.dialer(google_auth).await.map(|dialer| dialer.open()) });
+        let connection = task::block_on(&runtime, async { target.dialer(google_auth).await.map(|dialer| dialer.open()) });
         let connection = connection.map_err(PubsubError::Target)?;
         let caller = Caller::remote(connection.clone()).map_err(PubsubError::Descriptors)?;
         Ok(Self { collection, matches, display, target, connection, caller, runtime })
@@ -167,7 +168,7 @@ impl Session {
 
     pub fn call(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Value, PubsubError> {
         let response =
-            self.runtime.block_on(self.caller.call(method, path, body)).map_err(|failure| self.explain(path, failure))?;
+            task::block_on(&self.runtime, self.caller.call(method, path, body)).map_err(|failure| self.explain(path, failure))?;
 
         if let Some(labels) = response["labels"].as_object().filter(|_| method != Method::GET) {
             for warning in misspelled_labels::warnings(Holder::Any, labels.keys()) {
@@ -195,7 +196,7 @@ impl Session {
                 }
             })
         };
-        self.runtime.block_on(self.caller.retrying(&request.topic, attempt))
+        task::block_on(&self.runtime, self.caller.retrying(&request.topic, attempt))
     }
 
     /// Returns how many scheduled messages the seek removed, which the JSON form does not tell.
@@ -204,8 +205,8 @@ impl Session {
         let attempt = || async {
             SubscriberClient::new(self.connection.clone()).seek(request.clone()).await.map_err(|status| Failure::of(&status))
         };
-        let response =
-            self.runtime.block_on(self.caller.retrying(&path, attempt)).map_err(|failure| self.explain(&path, failure))?;
+        let response = task::block_on(&self.runtime, self.caller.retrying(&path, attempt))
+            .map_err(|failure| self.explain(&path, failure))?;
 
         let count = response.metadata().get(PURGED_SCHEDULED_HEADER);
         Ok(count.and_then(|count| count.to_str().ok()?.parse().ok()).unwrap_or(0))
@@ -214,7 +215,7 @@ impl Session {
     /// Call before the messages that were published before `time_ms` are removed from these subscriptions.
     pub fn confirm_if_final(&self, subscriptions: &[String], time_ms: u64) -> Result<(), PubsubError> {
         let is_final =
-            !self.target.is_google() && self.runtime.block_on(finality::warn(&self.connection, subscriptions, time_ms));
+            !self.target.is_google() && task::block_on(&self.runtime, finality::warn(&self.connection, subscriptions, time_ms));
         if is_final && !self.is_set("quiet") {
             finality::confirm()?;
         }
@@ -226,7 +227,7 @@ impl Session {
         let separator = if path.contains('?') { '&' } else { '?' };
         let path =
             self.get::<u32>("page-size").map_or_else(|| path.to_owned(), |size| format!("{path}{separator}pageSize={size}"));
-        self.runtime.block_on(self.caller.list(&path, field)).map_err(|failure| self.explain(&path, failure))
+        task::block_on(&self.runtime, self.caller.list(&path, field)).map_err(|failure| self.explain(&path, failure))
     }
 
     pub fn explain(&self, path: &str, failure: Failure) -> PubsubError {

@@ -10,11 +10,12 @@ use crate::{
         terminal::{OutputError, printable},
     },
     settings::Config,
+    util::task,
 };
 
 pub(super) fn check(config: &Config, mode: Mode) -> Result<Conclusion, CommandError> {
     let runtime = crate::cli::runtime()?;
-    let Some(result) = runtime.block_on(config.broker.engine().verify(&config.engine_options(), mode)) else {
+    let Some(result) = task::block_on(&runtime, config.broker.engine().verify(&config.engine_options(), mode)) else {
         return Err(UnsuitableBroker::NoVerification.into());
     };
 

@@ -15,6 +15,7 @@ use crate::{
         ConnectorError, SubscriptionEntry,
         census::{Census, Counts},
     },
+    util::task,
 };
 
 /// How long a caller waits for a census. It then gets the previous result or an estimate.
@@ -113,12 +114,12 @@ impl Delivery {
 
             let delivery = self.clone();
             let name = entry.subscription.name.clone();
-            let task = self.tasks.spawn(async move {
+            let task = self.tasks.spawn(task::boxed(async move {
                 let _running = running;
                 let counting = async { delivery.count_backlog(&*delivery.resources.subscription(&name).await?).await };
                 let counted = delivery.draining.run_until_cancelled(counting).await?;
                 counted.inspect_err(|error| tracing::debug!(subscription = %name, %error, "cannot count the backlog")).ok()
-            });
+            }));
             task.await.ok()?
         };
 

@@ -19,7 +19,7 @@ use crate::{
         recipients::Sources,
     },
     rules::delay::{Intent, Operation},
-    util::retry::Backoff,
+    util::{retry::Backoff, task},
 };
 
 /// With delayed delivery, a seek to a time that is at most this long ago is a purge. Clients purge by seeking to their own clock's time.
@@ -239,7 +239,7 @@ impl Delivery {
         let cutoff = seek.cutoff.take();
 
         let (report, reported) = oneshot::channel();
-        let recording = self.tasks.spawn(self.clone().record_when_ended(name.clone(), seek, reported));
+        let recording = self.tasks.spawn(task::boxed(self.clone().record_when_ended(name.clone(), seek, reported)));
         let outcome = match cutoff {
             Some(cutoff) => self.broker.replay(&entry.queue, cutoff, filter).await,
             None => self.broker.seek(&entry.queue, target, filter).await,
@@ -268,7 +268,7 @@ impl Delivery {
         // A seek is how operators free space and memory, so it must not fail for lack of them.
         if let Err(error) = self.record_seek(&name, step).await {
             tracing::warn!(subscription = %name, %error, "cannot record a seek yet; will retry");
-            self.tasks.spawn(self.clone().retry_recording(name, step, at_ms));
+            self.tasks.spawn(task::boxed(self.clone().retry_recording(name, step, at_ms)));
         }
     }
 

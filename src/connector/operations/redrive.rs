@@ -30,6 +30,7 @@ use crate::{
     },
     model::{EncodedMessage, SubscriptionName, TopicName, access::Permission},
     rules::dead_letter,
+    util::task,
 };
 
 /// Messages of one replay.
@@ -187,7 +188,7 @@ impl Operations {
         };
         self.delivery
             .tasks
-            .spawn(redrive.run())
+            .spawn(task::boxed(redrive.run()))
             .await
             .unwrap_or_else(|e| Err(ConnectorError::Internal(format!("a redrive was interrupted: {e}"))))
     }

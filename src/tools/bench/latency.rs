@@ -9,7 +9,10 @@ use super::{
     client::{Client, message, now_nanos, read},
     report::{Report, Seen, Watch},
 };
-use crate::api::proto::pubsub::{PublishRequest, StreamingPullRequest};
+use crate::{
+    api::proto::pubsub::{PublishRequest, StreamingPullRequest},
+    util::task,
+};
 
 pub async fn steady(options: &Options, client: &Client) -> Result<Report, String> {
     let (requests, mut responses) = client.stream(1, &client.subscriptions[0], 0).await?;
@@ -52,11 +55,11 @@ async fn publish(options: &Options, client: &Client) -> Result<u64, String> {
         tokio::time::sleep_until((start + due).into()).await;
         let (mut publisher, topic, bytes) = (client.publisher(0), client.topic.clone(), options.bytes as usize);
         let numbers = first..(first + options.batch()).min(options.messages);
-        tasks.spawn(async move {
+        tasks.spawn(task::boxed(async move {
             let messages = numbers.map(|number| message(number, bytes, "")).collect();
             let published = publisher.publish(PublishRequest { topic, messages }).await;
             published.map(|ids| ids.get_ref().message_ids.len() as u64).map_err(|e| format!("Publish: {e}"))
-        });
+        }));
         while let Some(done) = tasks.try_join_next() {
             published += done.map_err(|e| e.to_string())??;
         }

@@ -13,7 +13,10 @@ use super::{
     report::{Report, Seen, Watch},
     schedule::Schedule,
 };
-use crate::api::proto::pubsub::{PublishRequest, StreamingPullRequest};
+use crate::{
+    api::proto::pubsub::{PublishRequest, StreamingPullRequest},
+    util::task,
+};
 
 /// The default flow control limit of Google's client libraries.
 const OUTSTANDING: i64 = 1000;
@@ -29,7 +32,7 @@ pub async fn publish_all(options: &Options, client: &Client, keys: u64, schedule
     for n in 0..publishers {
         let (mut publisher, topic, schedule, options) =
             (client.publisher(n as usize), client.topic.clone(), schedule.clone(), options.clone());
-        tasks.spawn(async move {
+        tasks.spawn(task::boxed(async move {
             let mut confirmed = 0;
             loop {
                 let numbers = schedule.next_batch(options.batch()).await;
@@ -51,7 +54,7 @@ pub async fn publish_all(options: &Options, client: &Client, keys: u64, schedule
                 let response = publisher.publish(request).await.map_err(|e| format!("Publish: {e}"))?;
                 confirmed += response.into_inner().message_ids.len() as u64;
             }
-        });
+        }));
     }
     let mut confirmed = 0;
     while let Some(result) = tasks.join_next().await {
@@ -93,7 +96,7 @@ pub async fn receive_all(
         for stream in streams {
             let (tally, done) = (tally.clone(), done.clone());
             let patience = Duration::from_secs(options.patience_seconds);
-            tasks.spawn(receive(stream, tally, done, ordered, schedule.clone(), patience));
+            tasks.spawn(task::boxed(receive(stream, tally, done, ordered, schedule.clone(), patience)));
         }
         tallies.push(tally);
     }

@@ -29,6 +29,7 @@ use crate::{
     api::proto::pubsub::{ReceivedMessage, publisher_client::PublisherClient},
     model::EncodedMessage,
     tools::client::Connection,
+    util::task,
 };
 
 /// Messages a Publish request, as the API bounds them.
@@ -227,7 +228,7 @@ impl Running {
                 relabelling: self.relabelling.clone(),
             };
             let (stop, progress) = (self.stop.clone(), self.progress.clone());
-            self.publishing.spawn(async move { destination.publish(batch, stop, &progress).await });
+            self.publishing.spawn(task::boxed(async move { destination.publish(batch, stop, &progress).await }));
         }
     }
 

@@ -22,6 +22,7 @@ use super::{
     side::Side,
     subscription::mirror_subscription,
 };
+use crate::util::task;
 
 /// IDs of copied messages that all routes together remember, to recognize redeliveries.
 const TOTAL_REMEMBERED: usize = 2_000_000;
@@ -57,7 +58,7 @@ pub(super) async fn copy_routes(
             let opposite = opposites.get(&(is_reverse, route.subscription.clone())).cloned();
             let progress = Progress::new(route, is_reverse, Duration::from_secs(options.stall_seconds));
             all.push(progress.clone());
-            tasks.spawn(route::run(config.clone(), links.clone(), opposite, drain.child_token(), progress));
+            tasks.spawn(task::boxed(route::run(config.clone(), links.clone(), opposite, drain.child_token(), progress)));
         }
     }
     let _metrics =

@@ -16,6 +16,7 @@ use crate::{
         },
     },
     model::EncodedMessage,
+    util::task,
 };
 
 const MAX_ROWS: i64 = 1000;
@@ -102,6 +103,6 @@ impl Outbox for Node {
     }
 
     async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Appended>, EngineError> {
-        self.runtime.spawn(write(self.clone(), transfer)).await.map_err(|_| closed())?
+        self.runtime.spawn(task::boxed(write(self.clone(), transfer))).await.map_err(|_| closed())?
     }
 }

@@ -20,6 +20,7 @@ use crate::{
         side::Side,
         source::Source,
     },
+    util::task,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,7 +51,7 @@ pub(super) async fn until_quiet(projects: &Projects<'_>, quiet: Duration, timeou
         let (sender, receiver) = mpsc::channel(1);
         let progress = Progress::new(Route { subscription: probe.clone(), topic: topic.clone() }, false, timeout);
         let source = Source::new(links.streams.take(), probe.clone(), ACK_DEADLINE_SECONDS, MAX_OUTSTANDING);
-        streams.spawn(source.receive(sender, CancellationToken::new(), progress.clone()));
+        streams.spawn(task::boxed(source.receive(sender, CancellationToken::new(), progress.clone())));
         receivers.push(receiver);
         watched.push(progress);
     }
