@@ -25,6 +25,15 @@ const LAYERS: &[&str] = &[
     "util dependencies main tools sinks",
 ];
 
+/// Layers that only these others may name, so that everything else works on every broker.
+const RESTRICTED: &[(&str, &[&str])] = &[
+    ("broker/factory", &["cli", "app", "settings", "sinks/exports"]),
+    ("broker/embedded", &["cli", "broker/factory"]),
+    ("broker/postgres", &["broker/factory"]),
+    ("broker/redis", &["broker/factory"]),
+    ("broker/queue", &["broker/embedded", "broker/postgres"]),
+];
+
 /// What a client of any endpoint must not name, although it is above them.
 const NODE_ONLY: &[&str] = &["admin", "sinks", "recovery", "connector", "broker"];
 
@@ -261,7 +270,9 @@ fn violations(file: &str, text: &str) -> Vec<String> {
         let path: Vec<_> = path.iter().map(String::as_str).collect();
         // Other names at the root come from modules within a file, whose `super` is the file.
         let Some((layer, line)) = layer(&path) else { continue };
-        if (layer != own && line <= own_line) || (module[0] == "tools" && NODE_ONLY.contains(&path[0])) {
+        let is_restricted = RESTRICTED.iter().any(|(name, users)| *name == layer && !users.contains(&own))
+            || (module[0] == "tools" && NODE_ONLY.contains(&path[0]));
+        if layer != own && (line <= own_line || is_restricted) {
             named.push(format!("{file}: {}", path.join("::")));
         }
     }
