@@ -64,8 +64,8 @@ def resolving(names: list[str]) -> Iterator[None]:
 
 
 def create_certificates(names: list[str]) -> None:
-    """Runs the manual's commands, whose first line lists the names."""
-    example, commands = code_blocks("docs/operating/security.md", "sh", "Example setup")[0].split("\n", 1)
+    """Runs the manual's commands, with these names in place of its own."""
+    example, _services, commands = code_blocks("docs/operating/manual-setup.md", "sh", "Certificates")
     assert example.startswith("names="), example
     run("bash", "-ec", f"names='{' '.join(names)}'\n{commands}")
 

@@ -19,7 +19,7 @@ from test_chart import CHART
 
 PAGE = (ROOT / "docs/operating/production.md").read_text(encoding="utf-8")
 GUIDE = PAGE.split("\n## 3. ")[0]
-BY_HAND = (ROOT / "docs/operating/tls.md").read_text(encoding="utf-8").split("### Secrets for Kubernetes")[1].split("###")[0]
+BY_HAND = (ROOT / "docs/operating/manual-setup.md").read_text(encoding="utf-8").split("\n## Certificates\n")[1].split("\n## ")[0]
 TOPIC = "projects/shop/topics/orders"
 GOOGLE = {"pubsub.googleapis.com", "monitoring.googleapis.com"}
 VARIABLES = {
@@ -94,7 +94,7 @@ class ProductionGuide(unittest.TestCase):
         hosts |= {f"{service}.queues{suffix}" for service in services for suffix in ("", ".svc", ".svc.cluster.local")}
 
         renewed = self.new_directory("landline init kubernetes --namespace queues; landline init kubernetes")
-        for directory in (self.directory, renewed, self.new_directory(blocks(BY_HAND)[0])):
+        for directory in (self.directory, renewed, self.new_directory("".join(blocks(BY_HAND)))):
             self.assertEqual([host for host in hosts | GOOGLE | {"localhost"} if not is_valid(directory, host)], [])
 
     def test_the_issuer_cannot_sign_another_name(self) -> None:

@@ -1,4 +1,4 @@
-# For applications that reach Landline as pubsub.googleapis.com. docs/operating/tls.md has the commands that create
+# For applications that reach Landline as pubsub.googleapis.com. docs/operating/manual-setup.md has the commands that create
 # the Secrets. This file alone runs the embedded broker; for several nodes, pass it after postgres.yaml or redis.yaml.
 service:
   port: 443

@@ -1,4 +1,4 @@
-# One node with a volume. docs/operating/kubernetes.md says how to create the Secrets.
+# One node with a volume. docs/operating/manual-setup.md says how to create the Secrets.
 mode: embedded
 persistence:
   size: 20Gi

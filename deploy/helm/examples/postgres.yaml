@@ -1,4 +1,4 @@
-# Two nodes on PostgreSQL. docs/operating/kubernetes.md says how to create the Secrets.
+# Two nodes on PostgreSQL. docs/operating/manual-setup.md says how to create the Secrets.
 mode: postgres
 postgres:
   urlSecret: landline-postgres

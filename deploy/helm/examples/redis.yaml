@@ -1,4 +1,4 @@
-# Two nodes on Redis or Valkey. docs/operating/kubernetes.md says how to create the Secrets.
+# Two nodes on Redis or Valkey. docs/operating/manual-setup.md says how to create the Secrets.
 mode: redis
 redis:
   urlSecret: landline-redis

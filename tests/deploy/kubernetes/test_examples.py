@@ -1,4 +1,4 @@
-"""The examples of docs/operating/kubernetes.md, from their text, and variations of them."""
+"""The examples of docs/operating/kubernetes.md and manual-setup.md, from their text, and variations of them."""
 
 import requests
 import yaml
@@ -6,6 +6,7 @@ from external_brokers import PostgreSQL, Redis
 from release import BINARY, Release, manual, run, wait_for
 
 PAGE = "operating/kubernetes.md"
+BY_HAND = "operating/manual-setup.md"
 PRELOAD = {"PRELOAD": "shop,reports:mailer"}
 SCHEDULER = yaml.safe_load(manual("using/recipes.md", "Cloud Scheduler", "yaml")[0])["scheduler"]
 # It runs only when a test starts it.
@@ -16,13 +17,13 @@ ADMIN = ["--ca-file=ca.crt", "--key-file=admin.json"]
 
 class Examples(Release):
     def create_secrets(self) -> None:
-        certificate, keys = manual("operating/tls.md", "Secrets for Kubernetes")[:2]
-        self.shell(certificate + keys, NAMESPACE=self.namespace)
+        commands = manual(BY_HAND, "Certificates")[:3] + manual(BY_HAND, "Secrets for Kubernetes")[:2]
+        self.shell("".join(commands), NAMESPACE=self.namespace)
 
     def install_and_use(self, heading: str, pods: int, url: str = "", flags: str = "") -> None:
         self.create_secrets()
         flags += f" --values={self.base} --set=settings.ADVERTISED_ENDPOINT=landline.{self.namespace}:8085"
-        self.assertNotIn("WARNING", self.shell(manual(PAGE, heading)[0], flags, IMAGE="localhost/landline", URL=url))
+        self.assertNotIn("WARNING", self.shell(manual(BY_HAND, heading)[0], flags, IMAGE="localhost/landline", URL=url))
         self.assertEqual(len(self.pods()), pods)
         self.helm("test", "landline")
 

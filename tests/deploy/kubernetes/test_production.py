@@ -299,5 +299,5 @@ class ReleasedGuide(Guide):
             self.wait_for_rollout()
             traffic.wait_for_progress()
 
-            self.replace_certificate("".join(manual(TLS, "Renewing by hand")))
+            self.replace_certificate("".join(manual("operating/manual-setup.md", "Renewing by hand")))
             self.assertIn("Saved", self.run_job("landline-backup"))

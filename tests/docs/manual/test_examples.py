@@ -167,10 +167,12 @@ class Examples(unittest.TestCase):
         self.assertEqual(bodies[0], shown)
 
     def test_security_setup(self):
-        page = "docs/operating/security.md"
+        page = "docs/operating/manual-setup.md"
+        names, _services, certificates = code_blocks(page, "sh", "Certificates")
+        nodes = code_blocks(page, "sh", "One node") + code_blocks(page, "sh", "Two nodes")
         [create_key] = code_blocks("docs/operating/authentication.md", "sh")
-        output = self.shell(*code_blocks(page, "sh", "Example setup"), create_key)
-        for shown in code_blocks(page, "text", "Example setup"):
+        output = self.shell(names, certificates, *nodes, create_key)
+        for shown in code_blocks(page, "text"):
             self.assertIn(without_message_ids(shown), without_message_ids(output))
         self.assertRegex(output, r"orders.json: key \w+ of serviceAccount:orders@shop.example")
         key = json.loads((self.directory / "key.json").read_text(encoding="utf-8"))
@@ -208,8 +210,10 @@ class Examples(unittest.TestCase):
     def test_the_role_that_cannot_delete_a_topic(self) -> None:
         page = "docs/operating/security.md"
         (self.directory / "policy.yaml").write_text(code_blocks(page, "yaml", "Summary for reviewers")[0], encoding="utf-8")
-        certificates, node, *_ = code_blocks(page, "sh", "Example setup")
+        names, _services, certificates = code_blocks("docs/operating/manual-setup.md", "sh", "Certificates")
+        node, *_ = code_blocks("docs/operating/manual-setup.md", "sh", "One node")
         output = self.shell(
+            names,
             certificates,
             "export CONNECTORS_GCP_AUTH_POLICY_FILE=policy.yaml",
             node.replace("landline serve", "landline keys create --out team.json --email team@shop.example\nlandline serve"),
