@@ -23,7 +23,7 @@ INGRESS = {"ingress": {"enabled": True, "hosts": ["localhost"]}}
 @contextlib.contextmanager
 def traefik(directory: Path, port: int, kubernetes: dict, more_providers: tuple[str, ...] = ()) -> Iterator[None]:
     """Runs Traefik with the manual's configuration and these options of its providers. Enters once its readiness probe passes."""
-    install, routers = manual("operating/kubernetes.md", "Traefik", "yaml")[:2]
+    install, routers = manual("operating/load-balancers.md", "Traefik on Kubernetes", "yaml")[:2]
     (directory / "routers.yaml").write_text(routers)
     probed = f"127.0.0.1:{free_port()}"
 
@@ -94,7 +94,7 @@ class Routes(Release):
     def test_traefik_verifies_nodes_with_tls_behind_both_ingresses(self) -> None:
         self.shell(f"landline init kubernetes --namespace {self.namespace}")
         self.shell("landline secrets print | kubectl create -f -; kubectl create -k .")
-        values = yaml.safe_load(manual("operating/kubernetes.md", "Traefik", "yaml")[2]) | INGRESS
+        values = yaml.safe_load(manual("operating/load-balancers.md", "Traefik on Kubernetes", "yaml")[2]) | INGRESS
         values["console"] = {"url": "http://console.example", "ingress": {"enabled": True}}
         (self.directory / "routes.yaml").write_text(yaml.safe_dump(values))
         self.deploy({}, *(f"--values={self.directory / name}" for name in ("values.yaml", "routes.yaml")))
