@@ -9,7 +9,7 @@ import yaml
 from support import ROOT
 from test_chart import one, render
 
-SECTION = (ROOT / "docs/operating/helm-releases.md").read_text(encoding="utf-8").split("\n### Backups in S3\n")[1]
+SECTION = (ROOT / "docs/operating/kubernetes.md").read_text(encoding="utf-8").split("\n### Backups in S3\n")[1]
 BACKUP = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", SECTION, re.DOTALL)[0].replace("PUBLIC_KEY", "age1abc"))["backup"]
 ARCHIVE = f"{BACKUP['s3']['url']}-original/landline-20300101T030000Z.backup.age"
 VALUES = {

@@ -19,6 +19,7 @@ from test_production_guide import blocks, is_valid, load
 from test_recorded_init import changed, contents
 
 PAGE = (ROOT / "docs/operating/git.md").read_text(encoding="utf-8")
+UPGRADE_NOTES = (ROOT / "docs/reference/upgrade-notes.md").read_text(encoding="utf-8")
 INIT = "landline init kubernetes --namespace queues --postgres db1,db2 --app shop/app"
 CHECK = blocks(PAGE.split("## Check a change\n")[1])[0]
 APPLY = blocks(PAGE.split("## Make a change\n")[1])[0].split("&&")[1].strip()
@@ -452,7 +453,7 @@ class Conversion(Case):
         render = 'helm template landline "$CHART" --namespace queues -f values.yaml'
         before, manifests = contents(directory), shell(directory, render)
 
-        self.assertEqual(shell(directory, CONVERT), blocks(PAGE.split("## Converting")[1], "text")[0])
+        self.assertEqual(shell(directory, CONVERT), blocks(UPGRADE_NOTES.split("## Converting")[1], "text")[0])
         self.assertEqual(changed(before, contents(directory)), {".gitignore", "values.yaml", "kustomization.yaml"})
         self.assertEqual(applied_files(directory), {"keys.json", "policy.yaml"})
         self.assertEqual(shell(directory, render), manifests)

@@ -23,7 +23,7 @@ from traffic import connect
 
 GUIDE = "operating/production.md"
 GIT = "operating/git.md"
-OPERATIONS = "operating/helm-releases.md"
+OPERATIONS = "operating/kubernetes.md"
 CONNECT = ". ./connection.sh"
 PUSH = "git add .; git commit --message Change; git push"
 REFRESH_PODS = manual("operating/secrets.md", "The database's password")[1]

@@ -80,7 +80,7 @@ class Scaling(Release):
     def test_autoscaling_keeps_the_pods_without_lookup_after_the_manuals_step(self) -> None:
         self.render_and_apply(self.redis.values | {"replicas": 3})
         before = self.containers()
-        self.shell(manual("operating/helm-releases.md", "Argo CD and helm template")[0])
+        self.shell(manual("operating/git.md", "Argo CD and helm template")[0])
         self.render_and_apply(self.redis.values | AUTOSCALING)
         self.assertEqual(self.containers(), before)
 

@@ -52,7 +52,7 @@ class Storage(Release):
 
     def test_the_manuals_restore_into_a_new_claim_keeps_the_old_one(self) -> None:
         archive = self.back_up({})
-        self.shell(manual("operating/helm-releases.md", "Restoring a backup")[1], ARCHIVE=archive)
+        self.shell(manual("operating/kubernetes.md", "Restoring a backup")[1], ARCHIVE=archive)
         self.wait_for_rollout()
         self.assertEqual(self.pull("shop/billing"), [SAVED])
 
@@ -65,7 +65,7 @@ class Storage(Release):
         values = Redis(self).values | {"restore": {"archive": self.back_up({})}}
         self.uninstall()
         (self.directory / "values.yaml").write_text(json.dumps(OPEN_VALUES | values))
-        self.shell(manual("operating/helm-releases.md", "Restoring without Helm's hooks")[0], f"--values={self.base}")
+        self.shell(manual("operating/git.md", "Restoring without Helm's hooks")[0], f"--values={self.base}")
 
         self.render_and_apply(values)
         self.publish("later")
