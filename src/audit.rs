@@ -1,30 +1,48 @@
-//! The audit log: who changed what, viewed messages, signed in or was denied.
+//! The audit log: who changed what, read or viewed messages, signed in or was denied.
 //!
 //! A record goes to the node's log immediately. For `AUDIT_TOPIC` it is also put in a bounded queue, so no request waits for that.
+//! The records of reads are by far the most frequent, so they have their own queue, topic and subscription.
 
 pub(crate) mod method;
+mod reads;
 mod record;
 mod sample;
 pub(crate) mod summary;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
 };
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tonic::Code;
 
-pub(crate) use self::record::{Actor, Record};
-use self::sample::Sample;
+pub(crate) use self::{
+    reads::QueuedRead,
+    record::{Actor, Record},
+};
+use self::{reads::Readers, sample::Sample};
 use crate::model::{SubscriptionName, TopicName};
 
 /// The target of the log lines.
 pub(crate) const TARGET: &str = "landline::audit";
 /// The subscription on the audit topic that retains the records for the Activity page. Nothing consumes it.
-pub(crate) const SUBSCRIPTION_ID: &str = "landline-activity";
+const SUBSCRIPTION_ID: &str = "landline-activity";
+/// The topic for the records of reads, and the subscription that retains them. Both are in the project of the audit topic.
+const READS_ID: &str = "landline-reads";
 const MAX_QUEUED: usize = 4096;
+
+/// Set while nobody reads standard error. The lines that can still be queued then are left to other records than reads.
+pub(crate) static IS_LOG_STALLED: AtomicBool = AtomicBool::new(false);
+
+/// Whether a subscription's ID or full name is one of those that are reserved for audit records.
+pub(crate) fn is_reserved(subscription: &str) -> bool {
+    subscription.rsplit('/').next().is_some_and(|id| [SUBSCRIPTION_ID, READS_ID].contains(&id))
+}
 
 tokio::task_local! {
     static METHOD: Option<&'static str>;
@@ -58,6 +76,8 @@ pub(crate) struct AuditLog(Option<Arc<Shared>>);
 struct Shared {
     topic: Option<TopicName>,
     queue: Sender<String>,
+    read_queue: Sender<QueuedRead>,
+    readers: Mutex<Readers>,
     denials: Mutex<Sample>,
     rejections: Mutex<Sample>,
     views: Mutex<Sample>,
@@ -65,18 +85,21 @@ struct Shared {
 }
 
 impl AuditLog {
-    /// Also returns the queue of `LogEntry` documents for `topic`.
-    pub fn new(topic: Option<TopicName>) -> (Self, Receiver<String>) {
+    /// Also returns the queues of `LogEntry` documents for `topic` and for the topic of reads.
+    pub fn new(topic: Option<TopicName>) -> (Self, Receiver<String>, Receiver<QueuedRead>) {
         let (queue, entries) = mpsc::channel(MAX_QUEUED);
+        let (read_queue, reads) = mpsc::channel(MAX_QUEUED);
         let shared = Shared {
             topic,
             queue,
+            read_queue,
+            readers: Mutex::default(),
             denials: Mutex::default(),
             rejections: Mutex::default(),
             views: Mutex::default(),
             unpublished: AtomicU64::new(0),
         };
-        (Self(Some(Arc::new(shared))), entries)
+        (Self(Some(Arc::new(shared))), entries, reads)
     }
 
     pub fn topic(&self) -> Option<&TopicName> {
@@ -85,6 +108,52 @@ impl AuditLog {
 
     pub fn subscription(&self) -> Option<SubscriptionName> {
         SubscriptionName::new(self.topic()?.project(), SUBSCRIPTION_ID).ok()
+    }
+
+    pub fn reads_topic(&self) -> Option<TopicName> {
+        TopicName::new(self.topic()?.project(), READS_ID).ok()
+    }
+
+    pub fn reads_subscription(&self) -> Option<SubscriptionName> {
+        SubscriptionName::new(self.topic()?.project(), READS_ID).ok()
+    }
+
+    /// The subscriptions that retain records.
+    pub fn subscriptions(&self) -> Vec<SubscriptionName> {
+        self.subscription().into_iter().chain(self.reads_subscription()).collect()
+    }
+
+    /// Records that a principal reads a subscription, unless this node has done so in the last hour.
+    pub fn read(&self, principal: &str, subscription: &str, record: impl FnOnce() -> Record) {
+        let Some(shared) = &self.0 else { return };
+        let (reader, due) = {
+            let mut readers = shared.readers.lock();
+            let reader = readers.identify(principal, subscription);
+            (reader, readers.admit(reader, !IS_LOG_STALLED.load(Relaxed), Instant::now()))
+        };
+        if !due.log && !due.topic {
+            return;
+        }
+
+        let record = record();
+        if due.log {
+            record.log();
+        }
+        if let Some(topic) = shared.topic.as_ref().filter(|_| due.topic) {
+            let read = QueuedRead { reader, entry: record.log_entry(topic.project()).to_string() };
+            if let Err(rejected) = shared.read_queue.try_send(read) {
+                self.drop_reads(&[rejected.into_inner()]);
+            }
+        }
+    }
+
+    /// These records did not reach their topic, so the next reads are recorded there instead.
+    pub fn drop_reads(&self, reads: &[QueuedRead]) {
+        let Some(shared) = &self.0 else { return };
+        self.count_unpublished(reads.len());
+
+        let mut readers = shared.readers.lock();
+        reads.iter().for_each(|read| readers.retry(read.reader, Instant::now()));
     }
 
     pub fn record(&self, record: &Record) {
@@ -129,10 +198,14 @@ impl AuditLog {
     pub fn summarize_denials(&self) {
         let Some(shared) = &self.0 else { return };
 
-        for (sample, kind) in
-            [(&shared.denials, "denials"), (&shared.rejections, "rejected changes"), (&shared.views, "diagnoses")]
-        {
-            let omitted = std::mem::take(&mut *sample.lock()).omitted;
+        let take = |sample: &Mutex<Sample>| std::mem::take(&mut *sample.lock()).omitted;
+        let reads = std::mem::take(&mut shared.readers.lock().omitted);
+        for (omitted, kind) in [
+            (take(&shared.denials), "denials"),
+            (take(&shared.rejections), "rejected changes"),
+            (take(&shared.views), "diagnoses"),
+            (reads, "reads"),
+        ] {
             if omitted > 0 {
                 let record = Record::new(Actor::system("audit"), method::OMIT_DENIALS, "");
                 self.record(&record.with_outcome(Code::Ok, &format!("{omitted} {kind} were not recorded")));
@@ -197,7 +270,8 @@ mod tests {
     use super::*;
 
     fn open() -> (AuditLog, Receiver<String>) {
-        AuditLog::new(Some(TopicName::new("ops", "audit").unwrap()))
+        let (log, entries, _) = AuditLog::new(Some(TopicName::new("ops", "audit").unwrap()));
+        (log, entries)
     }
 
     fn record(resource: &str) -> Record {
@@ -237,6 +311,16 @@ mod tests {
         log.deny(&record("0"));
         log.begin(record("0")).finish(Code::Ok, "");
         assert_eq!(entries.len(), 22);
+    }
+
+    #[test]
+    fn a_flood_of_reads_leaves_room_for_other_records() {
+        let (log, entries, reads) = AuditLog::new(Some(TopicName::new("ops", "audit").unwrap()));
+        (0..MAX_QUEUED + 3).for_each(|number| log.read(&number.to_string(), "s", || record("s")));
+
+        log.record(&record("a"));
+        log.deny(&record("a"));
+        assert_eq!((entries.len(), reads.len(), log.unpublished()), (2, MAX_QUEUED, 3));
     }
 
     #[test]

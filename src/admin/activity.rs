@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     audit::summary::{Summary, time_of},
-    connector::{Connector, peek::MAX_FOUND},
+    connector::{Connector, ConnectorError, peek::MAX_FOUND},
     model::{access::Permission, text::clipped},
     util::rfc3339,
 };
@@ -38,6 +38,8 @@ pub(super) struct ActivityQuery {
     pub method: String,
     pub since: String,
     pub until: String,
+    /// The records of reads, instead of all others.
+    pub reads: bool,
     before: Option<u64>,
     limit: Option<usize>,
 }
@@ -64,7 +66,8 @@ impl ActivityQuery {
         if let Some(permission) = permission {
             access.require(permission, resource).await?;
         }
-        let Some(subscription) = connector.audit_log().subscription() else {
+        let log = connector.audit_log();
+        let Some(subscription) = (if self.reads { log.reads_subscription() } else { log.subscription() }) else {
             let text = "Audit records are only in the nodes' logs. Set CONNECTORS_GCP_AUDIT_TOPIC to list them here.";
             return Err(Failure::new(StatusCode::NOT_FOUND, text));
         };
@@ -96,7 +99,11 @@ impl ActivityQuery {
             let name = entry["protoPayload"]["resourceName"].as_str()?;
             (is_in_range && is_selected(name) && self.has_caller(&entry) && self.has_method(&entry)).then_some(entry)
         };
-        let (mut entries, next) = connector.operations.search_newest(&subscription, self.before, limit, select).await?;
+        let (mut entries, next) = match connector.operations.search_newest(&subscription, self.before, limit, select).await {
+            // Nobody has read a subscription yet.
+            Err(ConnectorError::NotFound(_)) if self.reads => (Vec::new(), None),
+            found => found?,
+        };
         let next = next.filter(|_| entries.len() == limit || !has_passed_since.load(Relaxed));
 
         if !sees_installation {

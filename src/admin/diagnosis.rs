@@ -13,6 +13,7 @@ use crate::{
     connector::{
         Connector, ConnectorError,
         diagnosis::{Diagnosis, Finding, Reveal, causes, status::State},
+        observer::activity::Consumer,
     },
     model::{Subscription, SubscriptionName, TopicName, access::Permission, quota::Quota},
 };
@@ -40,6 +41,7 @@ pub(super) async fn diagnose(
     };
 
     let mut diagnosis = connector.diagnostics.diagnose(name, reveal).await?;
+    hide_principals(&mut diagnosis.consumers, operator);
     if diagnosis.quotes_messages {
         admin.audit_log().view(&audit::record(operator, peer, (method::VIEW_MESSAGES, "diagnose"), name.as_str()));
     }
@@ -51,6 +53,13 @@ pub(super) async fn diagnose(
         diagnosis.findings.insert(errors, finding);
     }
     Ok(diagnosis)
+}
+
+/// Like the audit records of a subscription, its consumers' principals need credentials.
+pub(super) fn hide_principals(consumers: &mut [Consumer], operator: Option<&Operator>) {
+    if operator.is_none() {
+        consumers.iter_mut().for_each(|consumer| consumer.principal = None);
+    }
 }
 
 /// The subscriptions in the project of `name` that dead-letter to `topic`.

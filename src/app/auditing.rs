@@ -1,4 +1,4 @@
-//! Runs the audit log, and publishes its records to `AUDIT_TOPIC`.
+//! Runs the audit log, and publishes its records to `AUDIT_TOPIC` and to the topic of reads.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    audit::{Actor, AuditLog, Record, method},
+    audit::{Actor, AuditLog, QueuedRead, Record, method},
     connector::{
         Connector, ConnectorError,
         draft::{Span, SubscriptionDraft, TopicDraft},
@@ -21,18 +21,22 @@ use crate::{
     util::retry::Backoff,
 };
 
-const SPARE_SUBSCRIPTION_ID: &str = "landline-activity-recovery";
 const MAX_BATCH: usize = 200;
 const RETENTION: Span = Span { seconds: 31 * 86_400, nanos: 0 };
 /// Long enough for a failover of the broker.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The records of reads must not take the space of messages. Beyond either limit, each new one replaces older ones.
+const MAX_READS_BYTES: u64 = 128 << 20;
+const MAX_BROKER_PERCENT: u64 = 70;
+/// What is kept even on a broker that is short of space.
+const MIN_READS_BYTES: u64 = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Auditing {
     pub log: AuditLog,
-    entries: Mutex<Option<Receiver<String>>>,
+    queues: Mutex<Option<(Receiver<String>, Receiver<QueuedRead>)>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -44,22 +48,35 @@ impl Auditing {
             return Self::default();
         }
 
-        let (log, entries) = AuditLog::new(topic);
+        let (log, entries, reads) = AuditLog::new(topic);
         crate::util::task::spawn(log.clone().summarize_denials_periodically());
-        Self { log, entries: Mutex::new(Some(entries)), ..Self::default() }
+        Self { log, queues: Mutex::new(Some((entries, reads))), ..Self::default() }
     }
 
     /// Starts publishing, beginning with the records that were queued while the broker was opened.
     pub async fn open(&self, connector: &Arc<Connector>) {
         let Some((topic, subscription)) = self.log.topic().cloned().zip(self.log.subscription()) else { return };
-        let Some(entries) = self.entries.lock().take() else { return };
-        let mut publisher =
-            TopicPublisher { connector: connector.clone(), log: self.log.clone(), topic, subscription, is_recovering: true };
+        let Some((entries, reads)) = self.queues.lock().take() else { return };
+        let publisher_to = |topic, subscription| TopicPublisher {
+            connector: connector.clone(),
+            log: self.log.clone(),
+            topic,
+            subscription,
+            is_recovering: true,
+        };
+        let mut publisher = publisher_to(topic, subscription);
 
         if let Err(error) = publisher.create_resources().await {
             tracing::warn!(%error, "cannot create AUDIT_TOPIC and its subscription yet");
         }
-        self.tasks.spawn(crate::util::task::boxed(publisher.run(entries, self.stop.clone())));
+        let count = |log: &AuditLog, batch: &[String]| log.count_unpublished(batch.len());
+        self.tasks.spawn(crate::util::task::boxed(publisher.run(entries, count, self.stop.clone())));
+
+        // These two are created with the first read.
+        if let Some((topic, subscription)) = self.log.reads_topic().zip(self.log.reads_subscription()) {
+            let publishing = publisher_to(topic, subscription).run(reads, AuditLog::drop_reads, self.stop.clone());
+            self.tasks.spawn(crate::util::task::boxed(publishing));
+        }
     }
 
     /// Publishes the remaining records. Call it after the last request and before the broker is closed.
@@ -74,6 +91,19 @@ impl Auditing {
     }
 }
 
+/// Discards more of the oldest records than were just `added`, if the subscription or the broker is too full.
+async fn trim(connector: &Connector, name: &SubscriptionName, max_bytes: u64, added: usize) -> Result<(), ConnectorError> {
+    let bytes = connector.resources.backlog(name).await?.backlog_bytes;
+    let is_short_of_space = bytes > MIN_READS_BYTES && connector.engine().bulk().used_percent().await? > MAX_BROKER_PERCENT;
+    if bytes <= max_bytes && !is_short_of_space {
+        return Ok(());
+    }
+
+    let oldest = connector.delivery.pull(name, 2 * added as i32, Duration::ZERO).await?.messages;
+    let ack_ids: Vec<_> = oldest.into_iter().map(|delivered| delivered.ack_id).collect();
+    connector.delivery.acknowledge(name, &ack_ids).await
+}
+
 struct TopicPublisher {
     connector: Arc<Connector>,
     log: AuditLog,
@@ -84,7 +114,12 @@ struct TopicPublisher {
 }
 
 impl TopicPublisher {
-    async fn run(mut self, mut entries: Receiver<String>, stop: CancellationToken) {
+    async fn run<T: AsRef<str> + Send + Sync>(
+        mut self,
+        mut entries: Receiver<T>,
+        on_failure: fn(&AuditLog, &[T]),
+        stop: CancellationToken,
+    ) {
         let mut is_failing = false;
         loop {
             let mut batch = Vec::new();
@@ -94,14 +129,22 @@ impl TopicPublisher {
                 () = stop.cancelled() => return,
             }
 
-            let result = self.publish_with_retries(&batch).await;
+            let texts: Vec<String> = batch.iter().map(|entry| entry.as_ref().to_owned()).collect();
+            let result = self.publish_with_retries(&texts).await;
             if let Err(error) = &result {
-                self.log.count_unpublished(batch.len());
+                on_failure(&self.log, &batch);
                 if !is_failing {
-                    tracing::warn!(%error, "cannot publish to AUDIT_TOPIC; audit records are only in this log until it recovers");
+                    tracing::warn!(%error, topic = %self.topic, "cannot publish to AUDIT_TOPIC; audit records are only in this log until it recovers");
                 }
             }
             is_failing = result.is_err();
+
+            if !is_failing
+                && self.log.reads_subscription().as_ref() == Some(&self.subscription)
+                && let Err(error) = trim(&self.connector, &self.subscription, MAX_READS_BYTES, batch.len()).await
+            {
+                tracing::debug!(%error, "cannot discard the oldest records of reads");
+            }
         }
     }
 
@@ -146,7 +189,7 @@ impl TopicPublisher {
     /// Creates what is missing. A subscription cannot be attached to a new topic, so one whose topic was deleted is replaced, and
     /// its records wait in a second subscription meanwhile. Any node can continue after any step.
     async fn recover(&self) -> Result<(), ConnectorError> {
-        let spare = SubscriptionName::new(self.topic.project(), SPARE_SUBSCRIPTION_ID)?;
+        let spare = SubscriptionName::new(self.topic.project(), &format!("{}-recovery", self.subscription.id()))?;
 
         if let Some((old, version)) = self.read(&self.subscription).await?
             && self.has_lost_topic(&old).await?
@@ -227,5 +270,22 @@ impl TopicPublisher {
             Err(ConnectorError::Exists(_)) => Ok(()),
             created => created.map(|_| self.log.record(&Record::new(Actor::system("audit"), method, name))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connector::rig::Rig;
+
+    #[tokio::test]
+    async fn the_oldest_reads_are_discarded_only_beyond_the_limit() {
+        let rig = Rig::new().await;
+        let name = rig.subscription("reads", |_| {}).await;
+        rig.publish(&["a", "b", "c"]).await;
+
+        trim(&rig.connector, &name, MAX_READS_BYTES, 1).await.unwrap();
+        trim(&rig.connector, &name, 1, 1).await.unwrap();
+        assert_eq!(rig.texts(&name).await, ["c"]);
     }
 }

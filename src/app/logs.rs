@@ -24,7 +24,8 @@ pub(crate) fn init(config: &Config) {
     let spans = filter_fn(|item| item.is_span() && *item.level() <= Level::INFO && item.target().starts_with("landline"));
     let filter = filter.or(spans.with_max_level_hint(Level::INFO));
 
-    let writer = Output::start(std::io::stderr()).map_or_else(|_| BoxMakeWriter::new(std::io::stderr), BoxMakeWriter::new);
+    let writer = Output::start(std::io::stderr(), &audit::IS_LOG_STALLED)
+        .map_or_else(|_| BoxMakeWriter::new(std::io::stderr), BoxMakeWriter::new);
     let lines = fmt::layer().with_writer(writer).with_ansi(false);
     let lines = match config.log.format {
         LogFormat::Text => lines.with_filter(filter).boxed(),

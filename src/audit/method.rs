@@ -79,7 +79,7 @@ pub fn permission(method: &str, collection: &str) -> Option<P> {
         (CREATE_SUBSCRIPTION, _) => P::SubscriptionsCreate,
         (UPDATE_SUBSCRIPTION | MODIFY_PUSH_CONFIG, _) => P::SubscriptionsUpdate,
         (DELETE_SUBSCRIPTION, "subscriptions") => P::SubscriptionsDelete,
-        (SEEK, _) => P::SubscriptionsConsume,
+        (SEEK | PULL | STREAMING_PULL, _) => P::SubscriptionsConsume,
         (CREATE_SNAPSHOT, _) => P::SnapshotsCreate,
         (UPDATE_SNAPSHOT, _) => P::SnapshotsUpdate,
         (DELETE_SNAPSHOT, _) => P::SnapshotsDelete,

@@ -220,7 +220,11 @@ impl Record {
             _ => json!({"type": "project", "labels": {"project_id": project}}),
         };
 
-        let log = if caller.starts_with("system:") { "system_event" } else { "activity" };
+        let (log, severity) = match self.method {
+            method::PULL | method::STREAMING_PULL => ("data_access", "INFO"),
+            _ if caller.starts_with("system:") => ("system_event", "NOTICE"),
+            _ => ("activity", "NOTICE"),
+        };
         let time = rfc3339::now(Digits::Micros);
         let is_ok = self.status == Code::Ok;
         let mut entry = json!({
@@ -228,7 +232,7 @@ impl Record {
             "logName": format!("projects/{project}/logs/cloudaudit.googleapis.com%2F{log}"),
             "timestamp": time,
             "receiveTimestamp": time,
-            "severity": if is_ok { "NOTICE" } else { "ERROR" },
+            "severity": if is_ok { severity } else { "ERROR" },
             "resource": resource,
             "protoPayload": {
                 "@type": "type.googleapis.com/google.cloud.audit.AuditLog",

@@ -93,6 +93,11 @@ impl Caller {
         self.members.iter().find(|member| member.starts_with("user:")).unwrap_or(&self.members[0])
     }
 
+    /// The [`name`](Self::name) of a caller with credentials.
+    pub(crate) fn principal(&self) -> Option<&str> {
+        (!self.is_anonymous()).then(|| self.name())
+    }
+
     pub(super) fn at(self, address: Option<IpAddr>) -> Self {
         Self { address, ..self }
     }

@@ -276,6 +276,14 @@ impl Guard {
         Ok(grants)
     }
 
+    /// Other modes have no verified caller to record. The subscription must exist, so that callers cannot invent readers.
+    pub(crate) fn record_read(&self, caller: &Caller, method: &'static str, subscription: &str) {
+        if self.mode == Mode::Enforce {
+            let record = || Record::new(caller.actor(), method, subscription);
+            self.authenticator.audit_log.read(&caller.members()[0], subscription, record);
+        }
+    }
+
     pub(crate) fn record_denial(&self, caller: &Caller, permission: &'static str, resource: &str) {
         let record = Record::denial(caller.actor(), permission, resource);
         self.authenticator.audit_log.deny(&record);

@@ -98,7 +98,7 @@ pub(crate) enum Command {
     Redrive(Redrive),
     /// List everything that a principal may do, and where each grant comes from
     Access(Access),
-    /// List who changed what, newest first; requires AUDIT_TOPIC on the nodes
+    /// List who changed or read what, newest first; requires AUDIT_TOPIC on the nodes
     Audit(Audit),
     // `topics`, `subscriptions`, `snapshots` and `schemas`, which are generated from tables.
     #[command(flatten)]

@@ -364,7 +364,7 @@ impl Diagnostics {
     }
 
     fn retains_audit_records(&self, name: &SubscriptionName) -> bool {
-        name.id() == crate::audit::SUBSCRIPTION_ID && self.resources.audit_log.subscription().as_ref() == Some(name)
+        crate::audit::is_reserved(name.id()) && self.resources.audit_log.subscriptions().contains(name)
     }
 
     /// Lists a subscription's consumers on all nodes.

@@ -34,18 +34,19 @@ async fn require_stopped_nodes(broker: &dyn Engine) -> Result<(), Error> {
     Ok(())
 }
 
-/// Ignores the audit topic and its subscription, which a node creates in any empty broker.
+/// Ignores the audit topics and their subscriptions, which a node creates in any empty broker.
 async fn require_empty(broker: &dyn Engine) -> Result<(), Error> {
     let mut ignored = Vec::new();
-    if let Some(first) = broker.list(Kind::Subscription, "", "", 1).await?.pop()
-        && let Ok(Subscription { name, topic, .. }) = record::decode(&first)
-        && name.id() == crate::audit::SUBSCRIPTION_ID
-    {
-        ignored = vec![name.to_string(), topic.to_string()];
+    for first in broker.list(Kind::Subscription, "", "", 2).await? {
+        if let Ok(Subscription { name, topic, .. }) = record::decode(&first)
+            && crate::audit::is_reserved(name.id())
+        {
+            ignored.extend([name.to_string(), topic.to_string()]);
+        }
     }
 
     for kind in [Kind::Topic, Kind::Subscription, Kind::Snapshot, Kind::Schema] {
-        let records = broker.list(kind, "", "", 2).await?;
+        let records = broker.list(kind, "", "", 3).await?;
         if let Some(Record { name, .. }) = records.iter().find(|record| !ignored.contains(&record.name)) {
             return Err(Error::Rejected(format!(
                 "the broker is not empty: it has {name}; restore into a new directory or database"

@@ -17,7 +17,7 @@ use crate::{
     admin::{
         Admin,
         audit::finish,
-        diagnosis::{diagnose, storage},
+        diagnosis::{diagnose, hide_principals, storage},
     },
     audit::method,
     connector::{
@@ -52,7 +52,9 @@ pub(super) async fn diagnosis(
 
 pub(super) async fn consumers(viewer: Viewer, Path((project, id)): ResourcePath) -> Result<Json<Consumers>, ApiError> {
     let name = SubscriptionName::new(&project, &id)?;
-    Ok(Json(viewer.connector.diagnostics.consumers(&name).await?))
+    let mut listed = viewer.connector.diagnostics.consumers(&name).await?;
+    hide_principals(&mut listed.consumers, viewer.operator.as_ref());
+    Ok(Json(listed))
 }
 
 #[derive(Default, Deserialize)]

@@ -79,7 +79,7 @@ impl Actions {
 
         Self {
             generation,
-            is_audit_log: collection == "subscriptions" && name.rsplit('/').next() == Some(audit::SUBSCRIPTION_ID),
+            is_audit_log: collection == "subscriptions" && audit::is_reserved(name),
             is_undoable: is_kept && final_reason.is_none(),
             final_reason,
             ..Self::default()

@@ -256,10 +256,10 @@ async fn totals(context: &Context) -> Result<Totals, Failure> {
 
     let stats = || items.iter().filter_map(|item| item.stats.as_ref());
     let mut backlog = Backlog::default();
-    let activity = context.admin.audit_log().subscription();
+    let activity = context.admin.audit_log().subscriptions();
     for item in &items {
         // Audit records are meant to stay.
-        let oldest_ms = item.backlog().oldest_ms.filter(|_| activity.as_ref() != Some(&item.summary.name));
+        let oldest_ms = item.backlog().oldest_ms.filter(|_| !activity.contains(&item.summary.name));
         backlog.include(Backlog { oldest_ms, ..item.backlog() });
     }
 

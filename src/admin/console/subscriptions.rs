@@ -63,6 +63,7 @@ impl Page {
 }
 
 struct ConsumerRow {
+    principal: Option<String>,
     address: String,
     client: String,
     library: String,
@@ -122,6 +123,7 @@ fn consumers(diagnosis: &Diagnosis) -> Vec<ConsumerRow> {
         if limit == 0 { show(used) } else { format!("{} of {}", show(used), show(limit)) }
     };
     let rows = diagnosis.consumers.iter().take(PAGE).map(|consumer| ConsumerRow {
+        principal: consumer.principal.clone(),
         address: consumer.address.clone(),
         client: format::visible(&format!("{} {}", consumer.client_id, consumer.user_agent)),
         library: consumer.library.clone(),

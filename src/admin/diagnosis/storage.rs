@@ -56,7 +56,7 @@ impl From<Holder> for ListedHolder {
             HolderKind::Undo => format!("landline undo {name} --id {} --discard", format_id(holder.id)),
         };
 
-        let is_audit_log = kind == HolderKind::Subscription && name.rsplit('/').next() == Some(audit::SUBSCRIPTION_ID);
+        let is_audit_log = kind == HolderKind::Subscription && audit::is_reserved(&name);
 
         Self {
             kind,

@@ -123,7 +123,7 @@ impl Admin {
         one(text, &families::AUDIT_UNPUBLISHED, &[], log.unpublished() as f64);
 
         head(text, &families::AUDIT_SUBSCRIPTION);
-        if let Some(name) = log.subscription() {
+        for name in log.subscriptions() {
             text.sample(
                 families::AUDIT_SUBSCRIPTION.name,
                 &[("project_id", name.project()), ("subscription_id", name.id())],

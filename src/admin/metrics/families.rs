@@ -418,7 +418,7 @@ pub static AUDIT_SUBSCRIPTION: Fixed = fixed(
     "landline_audit_subscription_info",
     Kind::Gauge,
     "project_id, subscription_id",
-    "1 for the subscription that retains the audit records, whose backlog is old by design",
+    "1 for each subscription that retains audit records, whose backlog is old by design",
 );
 pub static QUOTA_LIMIT: Fixed =
     fixed("landline_project_quota_limit", Kind::Gauge, "project_id, quota", "The limit of each quota that has one");

@@ -19,9 +19,12 @@ pub use self::{
 };
 use crate::{
     api::{
+        grpc::gate::Gate,
         proto::pubsub::{PullRequest, PullResponse, ReceivedMessage},
         status::status_of,
     },
+    audit::method,
+    auth::{Caller, CallerRef},
     connector::{
         Connector, ConnectorError,
         pull::{Delivered, Receipt},
@@ -44,13 +47,23 @@ const SERVER_TIMEOUT: &str = "x-server-timeout";
 pub(crate) struct Transcoded(pub Arc<Mutex<Option<Receipt>>>);
 
 /// Leases messages. The response is empty when none came in time.
-pub async fn pull(connector: &Arc<Connector>, request: Request<PullRequest>) -> Result<Response<PullResponse>, Status> {
+pub async fn pull(
+    connector: &Arc<Connector>,
+    gate: &Gate,
+    request: Request<PullRequest>,
+) -> Result<Response<PullResponse>, Status> {
     let wait = longest_wait(request.metadata());
+    let caller = request.extensions().get::<CallerRef>().map(|caller| caller.0.clone());
     let (_, mut extensions, request) = request.into_parts();
     #[allow(deprecated)]
     let wait = if request.return_immediately { Duration::ZERO } else { wait };
     let name = SubscriptionName::parse(&request.subscription).map_err(ConnectorError::from).map_err(status_of)?;
-    let pulled = connector.delivery.pull(&name, request.max_messages, wait).await.map_err(status_of)?;
+    let principal = caller.as_deref().and_then(Caller::principal);
+    let pulled = connector.delivery.pull_as(principal, &name, request.max_messages, wait).await.map_err(status_of)?;
+    if let Some(caller) = &caller {
+        gate.guard().record_read(caller, method::PULL, &request.subscription);
+    }
+
     let mut response = Response::new(PullResponse { received_messages: pulled.messages.into_iter().map(received).collect() });
     if let Some(transcoded) = extensions.remove::<Transcoded>() {
         pulled.receipt.arm();

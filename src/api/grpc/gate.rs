@@ -177,6 +177,11 @@ impl Gate {
                         Err(refusal) => return access_status(refusal),
                     },
                 }
+
+                // A stream can stay open for days.
+                if first.rpc() == Some(method::STREAMING_PULL) {
+                    first.needs(&mut |_, subscription| gate.guard.record_read(&caller, method::STREAMING_PULL, subscription));
+                }
             }
         })
     }

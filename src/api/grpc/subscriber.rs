@@ -113,7 +113,7 @@ impl Subscriber for SubscriberService {
 
     async fn pull(&self, request: Request<pb::PullRequest>) -> Result<Response<pb::PullResponse>, Status> {
         let request = self.gate.admit(request).await?.0;
-        delivery::pull(&self.connector, request).await
+        delivery::pull(&self.connector, &self.gate, request).await
     }
 
     type StreamingPullStream = delivery::StreamingPullStream;

@@ -26,14 +26,14 @@ struct Line {
 
 pub(super) struct Output {
     queue: SyncSender<Line>,
-    is_stalled: AtomicBool,
+    is_stalled: &'static AtomicBool,
     dropped_lines: AtomicU64,
 }
 
 impl Output {
-    pub fn start(destination: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
+    pub fn start(destination: impl Write + Send + 'static, is_stalled: &'static AtomicBool) -> io::Result<Arc<Self>> {
         let (queue, lines) = mpsc::sync_channel(MAX_QUEUED_LINES);
-        let output = Arc::new(Self { queue, is_stalled: AtomicBool::new(false), dropped_lines: AtomicU64::new(0) });
+        let output = Arc::new(Self { queue, is_stalled, dropped_lines: AtomicU64::new(0) });
 
         let writer = output.clone();
         std::thread::Builder::new().name("log".into()).spawn(move || writer.run(&lines, destination))?;
@@ -84,8 +84,9 @@ mod tests {
 
     #[test]
     fn an_unread_pipe_blocks_nobody_and_later_has_the_queued_lines() {
+        static IS_STALLED: AtomicBool = AtomicBool::new(false);
         let (reader, writer) = io::pipe().unwrap();
-        let output = Output::start(writer).unwrap();
+        let output = Output::start(writer, &IS_STALLED).unwrap();
 
         let total = 2 * MAX_QUEUED_LINES;
         for number in 0..total {

@@ -17,6 +17,10 @@ pub(crate) struct Audit {
     #[arg(long, value_name = "PROJECT")]
     project: Option<String>,
 
+    /// List who has read subscriptions, instead of the other records
+    #[arg(long)]
+    reads: bool,
+
     /// Maximum number of records
     #[arg(long, value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
@@ -37,12 +41,15 @@ impl Operation for Audit {
     async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let resource = escape(self.resource.as_deref().unwrap_or_default());
         let project = escape(self.project.as_deref().unwrap_or_default());
+        let reads = if self.reads { "&reads=true" } else { "" };
         let mut remaining = self.limit as usize;
         let mut before = String::new();
 
         while remaining > 0 {
-            let path =
-                format!("/api/v1/activity?resource={resource}&project={project}&limit={}{before}", remaining.min(MAX_FOUND));
+            let path = format!(
+                "/api/v1/activity?resource={resource}&project={project}{reads}&limit={}{before}",
+                remaining.min(MAX_FOUND)
+            );
             let page: Activity = client.json(client.request(Method::GET, &path)).await?;
             let lines: Vec<_> = page.entries.iter().map(|entry| self.line(entry)).collect();
             let (true, Some(next)) = (print(&lines)?, page.next) else { break };

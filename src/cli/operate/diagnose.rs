@@ -294,7 +294,8 @@ fn render(diagnosis: &SubscriptionDiagnosis) -> Vec<String> {
 }
 
 fn consumer(consumer: &Consumer) -> String {
-    let line = format!("  {} on node {}", consumer.kind, consumer.node);
+    let principal = consumer.principal.as_ref().map(|principal| format!(" by {principal}")).unwrap_or_default();
+    let line = format!("  {}{principal} on node {}", consumer.kind, consumer.node);
     if consumer.kind != ConsumerKind::StreamingPull {
         return line;
     }

@@ -122,6 +122,17 @@ impl Delivery {
     /// Leases up to `max_messages` messages (at most 1000 and 10 MB), waiting for the first of them for up to `wait`. The
     /// answer is empty when none came. Dropping the future gives back what it leased.
     pub async fn pull(&self, name: &SubscriptionName, max_messages: i32, wait: Duration) -> Result<Pulled, ConnectorError> {
+        self.pull_as(None, name, max_messages, wait).await
+    }
+
+    /// The same for a caller that the list of consumers names.
+    pub(crate) async fn pull_as(
+        &self,
+        principal: Option<&str>,
+        name: &SubscriptionName,
+        max_messages: i32,
+        wait: Duration,
+    ) -> Result<Pulled, ConnectorError> {
         let max_messages = match usize::try_from(max_messages) {
             Ok(count) if count > 0 => count.min(MAX_PULL_MESSAGES),
             _ => return Err(ConnectorError::Argument("max_messages".into())),
@@ -136,7 +147,7 @@ impl Delivery {
             let state = self.state(&entry.queue);
             if !std::mem::replace(&mut counted, true) {
                 add(&state.meter.pulls, 1);
-                state.activity.pulled(self.broker.now_ms());
+                state.activity.pulled(principal, self.broker.now_ms());
             }
             let asked_ms = u64::from(entry.subscription.ack_deadline_seconds) * 1000;
             let wanted = Wanted {

@@ -236,7 +236,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_expired_subscription_is_recorded_in_the_audit_log() {
-        let (audit_log, mut entries) = audit::AuditLog::new(Some(crate::model::TopicName::new("ops", "audit").unwrap()));
+        let (audit_log, mut entries, _) = audit::AuditLog::new(Some(crate::model::TopicName::new("ops", "audit").unwrap()));
         let rig = Rig::with_parts(crate::connector::NodeParts { audit_log, ..Default::default() }, |_| {}).await;
         let policy = ExpirationPolicy::After { seconds: 86_400, nanos: 0 };
         rig.subscription("sub", |subscription| subscription.expiration_policy = policy).await;

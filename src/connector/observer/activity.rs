@@ -29,6 +29,8 @@ use crate::{
 pub(in crate::connector) const RECENT_MS: u64 = 15 * 60_000;
 /// A unary Pull counts as a connected consumer for this long.
 const PULL_MS: u64 = 60_000;
+/// Further principals that call Pull are listed as one consumer without a name.
+const MAX_PULLING_PRINCIPALS: usize = 32;
 const SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// Stale entries are not removed from a smaller table.
 const MIN_PURGE_SIZE: usize = 1024;
@@ -59,12 +61,14 @@ impl std::fmt::Display for ConsumerKind {
     }
 }
 
-/// A stream, a push worker, or all unary Pull callers of one node. Only streams have an identity and flow control.
+/// A stream, a push worker, or one principal's unary Pull calls to one node. Only streams have a client and flow control.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Consumer {
     pub node: String,
     pub kind: ConsumerKind,
+    /// `None` without credentials, and if the node's release does not report it.
+    pub principal: Option<String>,
     pub client_id: String,
     pub address: String,
     pub user_agent: String,
@@ -105,6 +109,7 @@ pub(in crate::connector) struct Wait {
 pub(crate) struct Client {
     /// Shortened for display.
     pub id: String,
+    pub principal: Option<String>,
     pub tag: Option<ClientTag>,
     /// The tag comes from a forwarded address, which other processes can have too.
     pub is_tag_shared: bool,
@@ -148,6 +153,7 @@ impl Connection {
         let OpenStream { client, session, limits, unread_messages, is_paused } = &**stream;
         let (outstanding_messages, outstanding_bytes) = (session.outstanding_messages(), session.outstanding_bytes());
         Consumer {
+            principal: client.principal.clone(),
             client_id: client.id.clone(),
             address: client.address.clone(),
             user_agent: client.user_agent.clone(),
@@ -276,6 +282,8 @@ pub(in crate::connector) struct Report {
 #[derive(Debug, Default)]
 struct Details {
     connections: BTreeMap<u64, Connection>,
+    /// When each principal last called Pull.
+    pulls: Vec<(Option<String>, u64)>,
     /// By session.
     waits: BTreeMap<u64, Wait>,
     dead_letters: DeadLetters,
@@ -286,7 +294,7 @@ struct Details {
     times_beyond_retention: MissedTimes,
 }
 
-/// Successful requests update only the atomic fields, once per batch.
+/// Apart from Pull, successful requests update only the atomic fields, once per batch.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     /// Messages that the filter has excluded since the last scrape.
@@ -344,8 +352,17 @@ impl Activity {
         (wait.messages, wait.longest_ms) = (messages, longest.as_millis() as u64);
     }
 
-    pub fn pulled(&self, now_ms: u64) {
+    pub fn pulled(&self, principal: Option<&str>, now_ms: u64) {
         self.pulled_ms.store(now_ms, Relaxed);
+
+        let pulls = &mut self.details.lock().pulls;
+        pulls.retain(|(_, at_ms)| now_ms.saturating_sub(*at_ms) < PULL_MS);
+        let find = |wanted: Option<&str>| pulls.iter().position(|(known, _)| known.as_deref() == wanted);
+        let principal = principal.filter(|_| pulls.len() < MAX_PULLING_PRINCIPALS || find(principal).is_some());
+        match find(principal) {
+            Some(index) => pulls[index].1 = now_ms,
+            None => pulls.push((principal.map(str::to_owned), now_ms)),
+        }
     }
 
     pub fn acked(&self, now_ms: u64) {
@@ -452,10 +469,15 @@ impl Activity {
     }
 
     pub(super) fn report(&self, node: &str, now_ms: u64) -> Report {
-        let (details, pulled_ms) = (self.details.lock(), self.pulled_ms.load(Relaxed));
+        let details = self.details.lock();
         let mut consumers: Vec<_> = details.connections.values().map(|connection| connection.describe(node, now_ms)).collect();
-        if now_ms.saturating_sub(pulled_ms) < PULL_MS {
-            consumers.push(Consumer { node: node.to_owned(), kind: ConsumerKind::Pull, ..Consumer::default() });
+        for (principal, _) in details.pulls.iter().filter(|(_, at_ms)| now_ms.saturating_sub(*at_ms) < PULL_MS) {
+            consumers.push(Consumer {
+                node: node.to_owned(),
+                kind: ConsumerKind::Pull,
+                principal: principal.clone(),
+                ..Consumer::default()
+            });
         }
         Report {
             consumers,
@@ -499,6 +521,17 @@ impl Activities {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bounded_number_of_principals_is_listed_for_a_minute_after_their_pulls() {
+        let activity = Activity::default();
+        (0..200).for_each(|number| activity.pulled(Some(&(number % 100).to_string()), 1));
+        assert_eq!(activity.report("node", 1).consumers.len(), MAX_PULLING_PRINCIPALS + 1);
+
+        activity.pulled(Some("0"), 2);
+        let principals: Vec<_> = activity.report("node", 1 + PULL_MS).consumers.into_iter().map(|pull| pull.principal).collect();
+        assert_eq!(principals, [Some("0".to_owned())]);
+    }
 
     #[test]
     fn a_push_error_is_public_unless_it_can_quote_the_endpoint() {

@@ -79,7 +79,7 @@ impl Selection {
             Archived::Topic(stored) => is_within && !stored.topic.labels.contains_key(HELPER_LABEL),
             Archived::Subscription(stored) => {
                 self.covers(&stored.subscription)
-                    && stored.subscription.name.id() != audit::SUBSCRIPTION_ID
+                    && !audit::is_reserved(stored.subscription.name.id())
                     && !stored.subscription.labels.contains_key(HELPER_LABEL)
             }
         }

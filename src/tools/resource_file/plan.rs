@@ -318,20 +318,21 @@ async fn deletions<S>(document: &Document, caller: &Caller<S>, project: &str) ->
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
 {
-    // The nodes create the audit topic and its subscription, which holds the records.
-    let activity = format!("projects/{project}/subscriptions/{}", crate::audit::SUBSCRIPTION_ID);
-    let mut audit_topic = None;
+    // The nodes create the audit topics and their subscriptions, which hold the records.
+    let mut of_audit_log = Vec::new();
 
     let mut steps = Vec::new();
     for kind in [Kind::Subscription, Kind::Topic, Kind::Schema] {
         let found = caller.list(&format!("projects/{project}/{}", kind.list()), kind.list()).await?;
-        if let Some(subscription) = found.iter().find(|item| item["name"] == activity) {
-            audit_topic = subscription["topic"].as_str().map(str::to_owned);
+        for item in
+            found.iter().filter(|item| kind == Kind::Subscription && item["name"].as_str().is_some_and(crate::audit::is_reserved))
+        {
+            of_audit_log.extend([item["name"].clone(), item["topic"].clone()]);
         }
 
         for name in found.iter().filter(|item| !super::is_helper(item)).filter_map(|item| item["name"].as_str()) {
             let known = document.resources.iter().any(|resource| resource.kind == kind && resource.name == name);
-            if !known && name != activity && audit_topic.as_deref() != Some(name) {
+            if !known && !of_audit_log.iter().any(|kept| *kept == name) {
                 let calls = vec![(Method::DELETE, name.to_owned(), None)];
                 let (name, place) = (name.to_owned(), format!("--prune {project}"));
                 steps.push(Step { kind, name, place, action: Action::Delete, changes: Vec::new(), calls });

@@ -25,6 +25,7 @@ use crate::{
         proxy::Proxy,
         status::{end_of_stream, status_of},
     },
+    audit::method,
     auth::Caller,
     broker::ClientTag,
     connector::{
@@ -93,14 +94,18 @@ async fn open(
         (false, _) => (first.client_id.as_str(), false),
     };
     let tag = tag_of(&caller, identity);
-    let refused = gate.until_refused(caller, subscription);
+    let refused = gate.until_refused(caller.clone(), subscription);
+    let principal = caller.principal().map(str::to_owned);
     let id = clipped(&first.client_id).into_owned();
-    let client = Client { id, tag, is_tag_shared, is_proxied, address, user_agent, reader: reader(&metadata, &first) };
+    let client = Client { id, principal, tag, is_tag_shared, is_proxied, address, user_agent, reader: reader(&metadata, &first) };
+    let name = first.subscription.clone();
     let opening = opening(first).map_err(status_of)?;
     let requests = requests.flat_map(|request| futures::stream::iter(later(request).into_iter().flatten()));
     let span = tracing::info_span!("stream", subscription = %opening.subscription);
     let responses =
         connector.delivery.stream(client, timing, opening, requests).instrument(span.clone()).await.map_err(status_of)?;
+    gate.guard().record_read(&caller, method::STREAMING_PULL, &name);
+
     let responses = responses.then(move |response| {
         let quiet = pace.count();
         async move {
