@@ -42,7 +42,7 @@ pub use policy::{MEMBERS, ProjectPolicies, is_member};
 pub use quotas::{Cost, Creating};
 pub(crate) use quotas::{QuotaError, overrides::ProjectLimits};
 pub(crate) use requirements::{Requirements, parent};
-pub(crate) use review::{Grant, Review};
+pub(crate) use review::{Grant, Key, Review, resource::ResourceReview};
 pub use token::GRANT;
 
 use self::{
@@ -55,7 +55,8 @@ use self::{
 use crate::audit::{Actor, AuditLog, Record, method};
 
 /// The `AUTH` setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// Requests are neither authenticated nor authorized.
     Off,

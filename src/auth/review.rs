@@ -1,10 +1,14 @@
 //! Lists everything that a principal may do, and where each grant comes from.
 
+pub(super) mod resource;
+
 use std::collections::{BTreeSet, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ACT_AS, Caller, Guard, caller::EVERYONE, policy::canonical, roles::MONITORING_VIEWER};
+use super::{
+    ACT_AS, Caller, Guard, ProjectPolicies, caller::EVERYONE, keys::IssuedKey, policy::canonical, roles::MONITORING_VIEWER,
+};
 use crate::{
     broker::{Kind, engine::pages::Pages},
     connector::ConnectorError,
@@ -36,53 +40,63 @@ pub(crate) struct Key {
     pub expires: Option<u64>,
 }
 
+impl From<IssuedKey> for Key {
+    fn from(key: IssuedKey) -> Self {
+        Self { id: key.id, email: key.email, created: key.created, expires: key.expires }
+    }
+}
+
+impl Grant {
+    fn new(policies: &ProjectPolicies, source: &str, resource: &str, role: &str, member: &str) -> Self {
+        let held = policies.roles.permissions(role).unwrap_or_default();
+        let mut permissions = PERMISSIONS.to_vec();
+        permissions.retain(|name| applies_to(name, resource) && Permission::parse(name).is_some_and(|p| held.contains(p)));
+        permissions.extend((source != RESOURCE_POLICY && policies.roles.grants_act_as(role)).then_some(ACT_AS));
+        permissions.extend((source != RESOURCE_POLICY && role == MONITORING_VIEWER).then_some("monitoring.timeSeries.list"));
+
+        Self {
+            resource: resource.into(),
+            role: role.into(),
+            member: member.into(),
+            source: source.into(),
+            permissions: permissions.into_iter().map(str::to_owned).collect(),
+        }
+    }
+}
+
 impl Guard {
     /// The grants of a caller that is all of `principals`. Reads every resource policy.
     pub(crate) async fn review(&self, principals: &[String]) -> Result<Review, ConnectorError> {
         let members = with_implied(principals);
-        let grants = self.grants_to(&members).await?;
-
-        let mut keys = self.authenticator.keys();
-        keys.retain(|key| members.contains(&*canonical(&format!("serviceAccount:{}", key.email))));
-        let keys = keys.into_iter().map(|key| Key { id: key.id, email: key.email, created: key.created, expires: key.expires });
-        Ok(Review { grants, keys: keys.collect() })
+        let grants = self.all_grants("projects/", |member| members.contains(member)).await?;
+        Ok(Review { grants, keys: self.keys_of(|account| members.contains(account)) })
     }
 
     /// The grants of exactly the caller's members. Reads every resource policy.
     pub(crate) async fn grants_of(&self, caller: &Caller) -> Result<BTreeSet<Grant>, ConnectorError> {
-        let members = caller.members().iter().map(|member| canonical(member).into_owned()).collect();
-        self.grants_to(&members).await
+        let members: HashSet<_> = caller.members().iter().map(|member| canonical(member).into_owned()).collect();
+        self.all_grants("projects/", |member| members.contains(member)).await
     }
 
-    async fn grants_to(&self, members: &HashSet<String>) -> Result<BTreeSet<Grant>, ConnectorError> {
+    /// `is_selected` gets members in their canonical form.
+    fn keys_of(&self, is_selected: impl Fn(&str) -> bool) -> Vec<Key> {
+        let keys = self.authenticator.keys().into_iter();
+        keys.filter(|key| is_selected(&canonical(&format!("serviceAccount:{}", key.email)))).map(Key::from).collect()
+    }
+
+    /// The grants of the selected members in the configuration, and in the policies of the resources whose names have `prefix`.
+    async fn all_grants(&self, prefix: &str, is_selected: impl Fn(&str) -> bool) -> Result<BTreeSet<Grant>, ConnectorError> {
         let policies = self.policies();
         let mut grants = BTreeSet::new();
 
-        let mut add = |source: &'static str, resource: &str, Binding { role, members: bound }: &Binding| {
-            for member in bound.iter().filter(|member| members.contains(&*canonical(member))) {
-                let held = policies.roles.permissions(role).unwrap_or_default();
-                let mut permissions = PERMISSIONS.to_vec();
-                permissions
-                    .retain(|name| applies_to(name, resource) && Permission::parse(name).is_some_and(|p| held.contains(p)));
-                permissions.extend((source != RESOURCE_POLICY && policies.roles.grants_act_as(role)).then_some(ACT_AS));
-                permissions
-                    .extend((source != RESOURCE_POLICY && role == MONITORING_VIEWER).then_some("monitoring.timeSeries.list"));
-
-                grants.insert(Grant {
-                    resource: resource.into(),
-                    role: role.clone(),
-                    member: member.clone(),
-                    source: source.into(),
-                    permissions: permissions.into_iter().map(str::to_owned).collect(),
-                });
+        let mut add = |source: &str, resource: &str, Binding { role, members }: &Binding| {
+            for member in members.iter().filter(|member| is_selected(&canonical(member))) {
+                grants.insert(Grant::new(&policies, source, resource, role, member));
             }
         };
+        configured_bindings(&policies).iter().for_each(|(source, resource, binding)| add(source, resource, binding));
 
-        let admins = Binding { role: "roles/pubsub.admin".into(), members: policies.admins.iter().cloned().collect() };
-        add("AUTH_ADMINS", "projects/*", &admins);
-        policies.bindings.iter().for_each(|(resource, binding)| add("AUTH_POLICY_FILE", resource, binding));
-
-        let mut records = Pages::new(self.connector.engine().as_ref(), Kind::Policy, "projects/");
+        let mut records = Pages::new(self.connector.engine().as_ref(), Kind::Policy, prefix);
         while let Some(record) = records.next_record().await? {
             // The record alone could be left over from a deleted resource.
             match self.connector.resources.get_policy(&record.name).await {
@@ -93,6 +107,13 @@ impl Guard {
         }
         Ok(grants)
     }
+}
+
+/// The bindings of the settings and the policy file, each after its source and its scope.
+fn configured_bindings(policies: &ProjectPolicies) -> Vec<(&'static str, String, Binding)> {
+    let admins = Binding { role: "roles/pubsub.admin".into(), members: policies.admins.iter().cloned().collect() };
+    let of_file = policies.bindings().map(|(scope, binding)| ("AUTH_POLICY_FILE", scope.to_owned(), binding.clone()));
+    std::iter::once(("AUTH_ADMINS", "projects/*".to_owned(), admins)).chain(of_file).collect()
 }
 
 /// Adds the members that every caller is, and each user's domain with its issuer's prefix.

@@ -96,7 +96,7 @@ pub(crate) enum Command {
     Tail(Tail),
     /// Move dead letters back to the subscription that they came from
     Redrive(Redrive),
-    /// List everything that a principal may do, and where each grant comes from
+    /// List what a principal may do or who may use a resource, and where each grant comes from
     Access(Access),
     /// List who changed or read what, newest first; requires AUDIT_TOPIC on the nodes
     Audit(Audit),

@@ -1,4 +1,4 @@
-//! The grants of a principal.
+//! The grants of a principal, and those on a resource.
 
 use std::sync::Arc;
 
@@ -19,11 +19,19 @@ pub(super) async fn list(
     _: Authorized,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Result<Response, ApiError> {
+    let guard = admin.guard().ok_or_else(ApiError::not_ready)?;
+    if query.iter().any(|(name, _)| name == "resource") {
+        let [(_, resource)] = &query[..] else { return Err(ApiError::bad("Name either one resource, or principals.")) };
+        let has_password = admin.console.operators.as_ref().is_some_and(|operators| operators.has_password());
+        return Ok(Json(guard.review_resource(resource, has_password, admin.console.is_public()).await?).into_response());
+    }
+
     if query.is_empty() || query.iter().any(|(name, value)| name != "principal" || !is_member(value)) {
-        return Err(ApiError::bad(format!("Each principal must be {MEMBERS}.")));
+        return Err(ApiError::bad(format!(
+            "Each principal must be {MEMBERS}. A resource needs its full name, such as projects/shop/topics/orders."
+        )));
     }
 
     let principals: Vec<_> = query.into_iter().map(|(_, principal)| principal).collect();
-    let guard = admin.guard().ok_or_else(ApiError::not_ready)?;
     Ok(Json(guard.review(&principals).await?).into_response())
 }
