@@ -8,6 +8,7 @@ mod caller;
 mod claims;
 mod guard;
 pub mod jwt;
+mod key_usage;
 pub mod keys;
 mod oidc;
 mod policy;
@@ -35,6 +36,7 @@ pub use caller::{Caller, CallerRef};
 pub(crate) use claims::{ClaimSettings, Profile};
 pub(crate) use guard::AccessError;
 pub use guard::{Guard, Need};
+pub(crate) use key_usage::{KeyUsage, UsedKey};
 pub use keys::{KeyFile, KeysError, Registry};
 pub use oidc::IssuerSpec;
 pub(crate) use policy::ACT_AS;
@@ -52,7 +54,10 @@ use self::{
     oidc::Issuers,
     token::{LIFE_SECONDS, Statement, Tokens},
 };
-use crate::audit::{Actor, AuditLog, Record, method};
+use crate::{
+    audit::{Actor, AuditLog, Record, method},
+    connector::key_uses::{KeyLedger, KeyUses},
+};
 
 /// The `AUTH` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -166,6 +171,8 @@ pub struct Authenticator {
     tokens: OnceLock<Tokens>,
     unauthenticated: AtomicU64,
     denied: AtomicU64,
+    key_uses: Arc<KeyUses>,
+    key_ledger: OnceLock<Arc<KeyLedger>>,
     pub(crate) audit_log: AuditLog,
 }
 
@@ -240,6 +247,8 @@ impl Authenticator {
             tokens: OnceLock::new(),
             unauthenticated: AtomicU64::new(0),
             denied: AtomicU64::new(0),
+            key_uses: Arc::default(),
+            key_ledger: OnceLock::new(),
             audit_log: AuditLog::default(),
         })
     }
@@ -285,7 +294,9 @@ impl Authenticator {
     /// Returns the caller if this connection has already verified its token or certificate.
     pub fn known(&self, authorization: Option<&[u8]>, peer: &Peer) -> Option<Arc<Caller>> {
         match authorization {
-            Some(authorization) => peer.find(authorization, self.generation.load(Ordering::Acquire)),
+            Some(authorization) => {
+                peer.find(authorization, self.generation.load(Ordering::Acquire)).inspect(|caller| self.note_use(caller))
+            }
             None => peer.certificate.clone(),
         }
     }
@@ -310,7 +321,7 @@ impl Authenticator {
                 None => Err(TokenError::Malformed),
             },
         };
-        match (checked, authorization) {
+        match (checked.inspect(|caller| self.note_use(caller)), authorization) {
             // A remembered token is accepted for every API.
             (Ok(caller), Some(authorization)) if api == Api::PubSub => {
                 peer.remember(authorization, &caller, generation);
@@ -466,6 +477,8 @@ impl Authenticator {
         if !claims.aud.iter().any(is_token_address) {
             return Err(TokenError::Audience);
         }
+        self.key_uses.note(&key.id);
+
         let tokens = self.tokens.get().ok_or(TokenError::Provider)?;
         Ok((tokens.write(&Statement { key: key.id, expires: now + LIFE_SECONDS }), LIFE_SECONDS))
     }

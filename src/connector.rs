@@ -49,6 +49,7 @@ pub(crate) mod encryption;
 pub(crate) mod error;
 pub(crate) mod expiry;
 mod facade;
+pub(crate) mod key_uses;
 mod memory;
 pub(crate) mod monitor;
 pub(crate) mod observer;

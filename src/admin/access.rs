@@ -10,7 +10,7 @@ use super::{Admin, http::response::Failure};
 use crate::{
     audit::{AuditLog, Record, method, serving},
     auth::{ACT_AS, AccessError, AdmissionError, Caller, Cost, Guard, Requester, jwt},
-    connector::{Connector, ConnectorError, operations::decode::Decoded, replay::Redriver},
+    connector::{Connector, ConnectorError, key_uses::KeyHold, operations::decode::Decoded, replay::Redriver},
     model::{
         EncodedMessage, SubscriptionName, TopicName,
         access::{AccessPolicy, Permission, PermissionSet},
@@ -92,6 +92,12 @@ impl Access {
     pub fn sees_installation(&self) -> bool {
         let Self::Principal(guard, caller) = self else { return true };
         guard.policies().is_admin(caller)
+    }
+
+    /// Keeps the caller's key in use during a long request.
+    pub(crate) fn hold_key(&self) -> Option<KeyHold> {
+        let Self::Principal(guard, caller) = self else { return None };
+        guard.hold_key(caller)
     }
 
     pub fn require_admin(&self) -> Result<(), Failure> {

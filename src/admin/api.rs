@@ -58,6 +58,7 @@ impl<T: Serialize> IntoResponse for Sorted<T> {
 fn declared() -> Routes {
     Routes::default()
         .route("/access", Admins, get(review::list))
+        .route("/keys", Admins, get(review::keys))
         .route("/sessions", Admins, get(sessions::list))
         .route("/sessions/{id}", Admins, delete(sessions::end))
         .route("/backup", Admins, get(backup::download))

@@ -271,9 +271,9 @@ impl Front {
         }
     }
 
-    /// Flushes the audit log, the telemetry and the counts of traffic, which need the broker, and then closes it.
+    /// Flushes the audit log, the uses of keys, the telemetry and the counts of traffic, which need the broker, and then closes it.
     async fn close(&self, core: Option<Core>) {
-        self.auditing.close().await;
+        tokio::join!(self.auditing.close(), self.security.authenticator.save_key_uses());
 
         let last_report = async {
             if let Some(core) = &core {

@@ -67,6 +67,10 @@ impl Security {
             crate::util::task::spawn(follow_policies(watched, self.options.clone(), guard.clone()));
         }
 
+        if self.options.mode() != Mode::Off && !self.options.keys_file.as_os_str().is_empty() {
+            self.authenticator.share_key_uses(connector).await;
+        }
+
         guard.quotas().ready().await;
         Ok(Gate::new(guard))
     }

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     audit::Record,
     broker::Event,
-    connector::{Connector, ConnectorError, CustomRoles},
+    connector::{Connector, ConnectorError, CustomRoles, key_uses::KeyHold},
     model::{
         NameError,
         access::{Binding, Permission, PermissionSet},
@@ -204,6 +204,11 @@ impl Guard {
     /// True while the credentials that a long call began with have not been taken back.
     pub fn is_good(&self, caller: &Caller) -> bool {
         self.authenticator.is_good(caller)
+    }
+
+    /// See [`Authenticator::hold_key`].
+    pub(crate) fn hold_key(&self, caller: &Caller) -> Option<KeyHold> {
+        self.authenticator.hold_key(caller)
     }
 
     /// Everything a caller may do with a resource.

@@ -55,7 +55,7 @@ pub(crate) enum Command {
     CheckConfig(CheckConfig),
     /// Check the health of a running node; exits with 0 if it is serving
     Healthcheck(Healthcheck),
-    /// Create, import, list and revoke service account keys
+    /// Create, import, list and revoke service account keys, and show their use
     #[command(subcommand)]
     Keys(Keys),
     /// Create, rotate and destroy the keys that encrypt messages
@@ -126,8 +126,9 @@ impl Command {
             Self::Secrets(verb) => init::secrets::run(verb, sources).map(succeeded)?,
             Self::CheckConfig(flags) => check_config::run(flags, sources).map(succeeded)?,
             Self::Healthcheck(flags) => healthcheck::run(flags, sources.for_tool()?).map(succeeded)?,
-            Self::Keys(verb) => keys::run(verb, &sources.for_tool()?).map(succeeded)?,
             Self::EncryptionKeys(verb) => encryption_keys::run(verb, &sources.for_tool()?)?,
+            Self::Keys(Keys::Usage(flags)) => operate::run(flags, &sources.for_tool()?)?,
+            Self::Keys(Keys::File(verb)) => keys::run(verb, &sources.for_tool()?).map(succeeded)?,
             Self::Inspect(flags) => inspect::inspect(flags, &sources.for_tool()?).map(succeeded)?,
             Self::Apply(flags) => apply::run(flags)?,
             Self::Import(flags) => import::run(flags).map(succeeded)?,

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use self::arguments::{Create, Import, Keys};
+use self::arguments::{Create, FileCommand, Import};
 use super::{CommandError, terminal::OutputError};
 use crate::{
     auth::{
@@ -19,7 +19,7 @@ use crate::{
     settings::Config,
 };
 
-pub(crate) fn run(command: &Keys, config: &Config) -> Result<(), CommandError> {
+pub(crate) fn run(command: &FileCommand, config: &Config) -> Result<(), CommandError> {
     let path = config.keys_file();
     if path.as_os_str().is_empty() {
         return Err(CommandError::NoKeysFile);
@@ -33,10 +33,10 @@ pub(crate) fn run(command: &Keys, config: &Config) -> Result<(), CommandError> {
     }
 
     let output = match command {
-        Keys::Create(arguments) => create(arguments, &path, config),
-        Keys::List { long } => list(&path, *long),
-        Keys::Delete { id } => delete(&path, id),
-        Keys::Import(arguments) => import_keys(arguments, &path, config),
+        FileCommand::Create(arguments) => create(arguments, &path, config),
+        FileCommand::List { long } => list(&path, *long),
+        FileCommand::Delete { id } => delete(&path, id),
+        FileCommand::Import(arguments) => import_keys(arguments, &path, config),
     }?;
 
     let mut out = std::io::stdout().lock();
@@ -93,9 +93,12 @@ fn import_keys(arguments: &Import, path: &Path, config: &Config) -> Result<Strin
 
 /// The times are in seconds since the epoch.
 pub(super) fn describe_times(created: u64, expires: Option<u64>) -> String {
-    let time = |seconds: u64| crate::model::text::format_time(seconds.saturating_mul(1000));
     let verb = if expires.is_some_and(|end| end <= jwt::now()) { "expired" } else { "expires" };
-    format!("created {} {verb} {}", time(created), expires.map_or("never".into(), time))
+    format!("created {} {verb} {}", describe_time(created), expires.map_or("never".into(), describe_time))
+}
+
+pub(super) fn describe_time(seconds: u64) -> String {
+    crate::model::text::format_time(seconds.saturating_mul(1000))
 }
 
 fn explain_existing_file(error: KeysError) -> KeysError {

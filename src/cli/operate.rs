@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod audit;
 pub(super) mod diagnose;
+pub(super) mod key_usage;
 pub(super) mod messages;
 pub(super) mod redrive;
 pub(super) mod undo;

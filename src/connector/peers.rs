@@ -25,6 +25,7 @@ use super::{
         membership::Membership,
         records::{self, ABSENT, PEER_NODES, PEER_QUERIES, PEER_REPLIES, delete, write},
     },
+    key_uses::KeyUses,
     observer::{Observer, taps::TapRequest, uses::UseReport},
     supervisor::Supervisor,
 };
@@ -66,6 +67,8 @@ pub(in crate::connector) enum Query {
     Findings,
     /// When the subscriptions with these incarnations were last used.
     Uses(Vec<u64>),
+    /// The node's instance ID, and when it last accepted each service account key.
+    KeyUses,
 }
 
 /// The streams of a queue that have one of these sessions.
@@ -187,6 +190,8 @@ pub(crate) struct Peers {
     pub(in crate::connector) samples: OnceLock<Arc<dyn Samples>>,
     /// Returns the reply to [`Query::Findings`].
     pub(in crate::connector) checks: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
+    /// Empty on a node that checks no keys.
+    pub(in crate::connector) key_uses: OnceLock<Arc<KeyUses>>,
 }
 
 impl Peers {
@@ -196,7 +201,16 @@ impl Peers {
         observer: Arc<Observer>,
         membership: Arc<Membership>,
     ) -> Self {
-        Self { broker, options, observer, membership, caller: rand::random(), samples: OnceLock::new(), checks: OnceLock::new() }
+        Self {
+            broker,
+            options,
+            observer,
+            membership,
+            caller: rand::random(),
+            samples: OnceLock::new(),
+            checks: OnceLock::new(),
+            key_uses: OnceLock::new(),
+        }
     }
 
     /// Makes this node answer other nodes' queries until it drains.
@@ -325,6 +339,9 @@ impl Peers {
                 let uses = self.observer.uses.report(incarnations, self.broker.now_ms());
                 let stranded_ms = self.membership.stranding.last_ms();
                 encode(&UseReport { disturbed_ms: self.membership.disturbed_ms(), stranded_ms, uses })
+            }
+            Query::KeyUses => {
+                encode(&(&self.membership.instance.0, self.key_uses.get().map(|uses| uses.report()).unwrap_or_default()))
             }
             Query::TopicCounters(channel) => encode(&self.observer.topic_counters(channel)),
             Query::SubscriptionCounters(queue) => encode(&self.observer.subscription_counters(queue).await),

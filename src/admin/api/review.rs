@@ -1,4 +1,4 @@
-//! The grants of a principal, and those on a resource.
+//! The grants of a principal, those on a resource, and the use of keys.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use axum::{
 use super::{ApiError, Authorized};
 use crate::{
     admin::Admin,
-    auth::{MEMBERS, is_member},
+    auth::{KeyUsage, MEMBERS, is_member},
 };
 
 pub(super) async fn list(
@@ -34,4 +34,10 @@ pub(super) async fn list(
 
     let principals: Vec<_> = query.into_iter().map(|(_, principal)| principal).collect();
     Ok(Json(guard.review(&principals).await?).into_response())
+}
+
+pub(super) async fn keys(State(admin): State<Arc<Admin>>, _: Authorized) -> Result<Json<KeyUsage>, ApiError> {
+    let authenticator = admin.guard().and(admin.authenticator()).ok_or_else(ApiError::not_ready)?;
+    let unchecked = || ApiError::bad("This node does not know which keys are used, because it lacks AUTH or AUTH_KEYS_FILE.");
+    authenticator.key_usage().await?.map(Json).ok_or_else(unchecked)
 }

@@ -23,6 +23,7 @@ use crate::{
     },
     audit::method,
     connector::{
+        key_uses::KeyHold,
         operations::tail::{Source, Tail},
         selector::Criteria,
     },
@@ -88,7 +89,8 @@ async fn open(
     )
     .await?;
     caller.audit((method::VIEW_MESSAGES, "tail"), &name).finish(Code::Ok, "started");
-    let mut feed = Feed { admin, caller, headers, name, is_topic, tail, unreachable_nodes: Vec::new(), _slot: slot };
+    let hold = caller.access.hold_key();
+    let mut feed = Feed { admin, caller, headers, name, is_topic, tail, unreachable_nodes: Vec::new(), _slot: slot, _hold: hold };
     let first = feed.poll().await?;
     let rest = stream::unfold(Some(feed), |feed| async move {
         let mut feed = feed?;
@@ -115,6 +117,7 @@ struct Feed {
     tail: Tail,
     unreachable_nodes: Vec<String>,
     _slot: Slot,
+    _hold: Option<KeyHold>,
 }
 
 impl Feed {

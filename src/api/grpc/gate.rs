@@ -153,17 +153,24 @@ impl Gate {
         self.guard.authorize(caller, missing).await.map_err(access_status)
     }
 
-    /// Resolves when a stream's caller may no longer do what the stream does; with nobody to check it never does.
+    /// Resolves when a stream's caller may no longer do what the stream does; with nobody to check it never does. Until it is
+    /// dropped, the caller's key counts as in use.
     pub fn until_refused<T: Guarded + Send + 'static>(
         &self,
         caller: Arc<Caller>,
         first: T,
     ) -> Option<impl Future<Output = Status> + Send + 'static> {
-        if self.guard.mode() != Mode::Enforce {
+        if self.guard.mode() == Mode::Off {
             return None;
         }
         let gate = self.clone();
+        let hold = self.guard.hold_key(&caller);
         Some(async move {
+            let _hold = hold;
+            if gate.guard.mode() == Mode::Audit {
+                std::future::pending::<()>().await;
+            }
+
             loop {
                 tokio::time::sleep(STREAM_CHECK_INTERVAL).await;
                 if !gate.guard.is_good(&caller) {

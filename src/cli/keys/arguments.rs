@@ -5,10 +5,21 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand};
 use rustls::pki_types::DnsName;
 
+use crate::cli::operate::key_usage::Usage;
+
 const MAX_LIFETIME_SECONDS: u64 = 100 * 366 * 86_400;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum Keys {
+    #[command(flatten)]
+    File(FileCommand),
+    /// Show when each key was last used on any node (uses the admin endpoint)
+    Usage(Usage),
+}
+
+// A doc comment here would replace the help text of the command.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum FileCommand {
     /// Create a key file for Google's clients and add its public key to AUTH_KEYS_FILE
     Create(Create),
     /// List the ID and service account of each key

@@ -58,6 +58,11 @@ impl Instance {
         self.0.contains(PULSE_MARK)
     }
 
+    /// Release 0.9.0 does not record the use of keys. That began in the same release as the pulse.
+    pub fn keeps_key_uses(&self) -> bool {
+        self.0.contains(PULSE_MARK)
+    }
+
     pub(super) fn record_name(&self, function: Function) -> String {
         [function.prefix(), &self.0].concat()
     }

@@ -97,6 +97,7 @@ pub const ROUTES: &[(&str, &str, &str)] = &[
     ("GET", "/activity", "AEVPSNR"),
     ("GET", "/api/v1/activity", "AEVPSNR"),
     ("GET", "/api/v1/access", ""),
+    ("GET", "/api/v1/keys", ""),
     ("GET", "/account", "AEVPSNR"),
     ("GET", "/storage", "AEVPSNR"),
     ("GET", "/undo", "AEVPSNR"),
