@@ -13,7 +13,10 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{RequestBuilder, Response};
 use serde::de::DeserializeOwned;
 
-use super::{destination, variables::Variables};
+use super::{
+    destination,
+    variables::{KEY_FILE, PASSWORD_FILE, Variables},
+};
 use crate::{
     admin::responses::ErrorBody,
     model::{
@@ -74,13 +77,17 @@ pub(crate) struct AdminFlags {
 
 /// The flags, completed from the environment's [`Variables`].
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AdminOptions(AdminFlags);
+pub(crate) struct AdminOptions {
+    flags: AdminFlags,
+    /// The variables name both a key and a password.
+    has_unused_password: bool,
+}
 
 impl Deref for AdminOptions {
     type Target = AdminFlags;
 
     fn deref(&self) -> &AdminFlags {
-        &self.0
+        &self.flags
     }
 }
 
@@ -89,17 +96,27 @@ impl FromArgMatches for AdminOptions {
         let flags = AdminFlags::from_arg_matches(matches)?;
         let Variables { admin, ca_file, key_file, password_file, .. } = Variables::read(matches, "admin")?;
 
-        Ok(Self(AdminFlags {
+        // The key tells the audit log who acts. `connection.sh` names it even in a directory that has only the password.
+        let key_file = key_file.filter(|key| {
+            let is_replaced = password_file.is_some() && !key.exists();
+            if is_replaced {
+                eprintln!("landline: warning: using the password, because {} does not exist", text_file::path::shown(key));
+            }
+            !is_replaced
+        });
+        let has_unused_password = key_file.is_some() && password_file.is_some();
+
+        let flags = AdminFlags {
             endpoint: AdminEndpoint {
                 is_from_variable: flags.endpoint.admin.is_none() && admin.is_some(),
                 admin: flags.endpoint.admin.or(admin),
                 ca_file: flags.endpoint.ca_file.or(ca_file),
             },
-            // With both variables, the key is meant for the API port.
-            key_file: flags.key_file.or(key_file.filter(|_| password_file.is_none())),
-            password_file: flags.password_file.or(password_file),
+            key_file: flags.key_file.or(key_file),
+            password_file: flags.password_file.or(password_file.filter(|_| !has_unused_password)),
             ..flags
-        }))
+        };
+        Ok(Self { flags, has_unused_password })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -198,6 +215,7 @@ pub(crate) struct AdminClient {
     base: String,
     password: Option<String>,
     tokens: Option<Dialer>,
+    has_unused_password: bool,
 }
 
 impl AdminClient {
@@ -218,7 +236,8 @@ impl AdminClient {
 
     /// A client for the routes that need no password.
     pub fn anonymous(endpoint: &AdminEndpoint, config: &Config) -> Result<Self, AdminSetupError> {
-        Self::build(&AdminOptions(AdminFlags { endpoint: endpoint.clone(), ..AdminFlags::default() }), config, None)
+        let flags = AdminFlags { endpoint: endpoint.clone(), ..AdminFlags::default() };
+        Self::build(&AdminOptions { flags, has_unused_password: false }, config, None)
     }
 
     fn build(options: &AdminOptions, config: &Config, password: Option<String>) -> Result<Self, AdminSetupError> {
@@ -231,7 +250,7 @@ impl AdminClient {
             (None, None) => return Err(AdminSetupError::NoAddress),
         };
         let http = http_client(options, config, password.is_some() || options.has_token())?;
-        Ok(Self { http, base, password, tokens: None })
+        Ok(Self { http, base, password, tokens: None, has_unused_password: options.has_unused_password })
     }
 
     /// Starts a request. `path` begins with a slash and may have a query.
@@ -255,6 +274,9 @@ impl AdminClient {
         let message = match serde_json::from_str(&text).ok() {
             _ if status == StatusCode::UNAUTHORIZED && self.password.is_none() && self.tokens.is_none() => {
                 "the node requires credentials; use --key-file or --password-file, or set ADMIN_PASSWORD_FILE".to_owned()
+            }
+            Some(ErrorBody { error }) if self.has_unused_password && matches!(status.as_u16(), 401 | 403) => {
+                format!(r#"{error} The command used {KEY_FILE}; to use the password, add --password-file "${PASSWORD_FILE}"."#)
             }
             Some(ErrorBody { error }) => error,
             None => format!("{} returned {status}; check that it is the admin endpoint of Landline 0.2 or later", self.base),

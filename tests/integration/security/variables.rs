@@ -37,7 +37,9 @@ async fn variables_supply_the_flags_and_flags_override_them(backend: Backend) {
         (&[][..], "topics describe p1/orders", true),
         (&[], "topics describe p1/orders --key-file nobody.json", false),
         (&[("LANDLINE_ENDPOINT", "ftp://wrong")], &endpoint_flag, true),
-        (&[("LANDLINE_KEY_FILE", "nobody.json")], "peek p1/billing", true),
+        (&[("LANDLINE_KEY_FILE", "nobody.json")], "peek p1/billing", false),
+        (&[("LANDLINE_KEY_FILE", "nobody.json")], "peek p1/billing --password-file password", true),
+        (&[("LANDLINE_KEY_FILE", "missing.json")], "peek p1/billing", true),
         (&[("LANDLINE_PASSWORD_FILE", "")], "peek p1/billing", true),
         (&[], "peek p1/billing --key-file nobody.json", false),
         (&[("LANDLINE_ADMIN", "ftp://wrong")], &admin_flag, true),
@@ -45,6 +47,8 @@ async fn variables_supply_the_flags_and_flags_override_them(backend: Backend) {
         let (has_succeeded, output) = run(&site, more, line);
         assert_eq!(has_succeeded, is_allowed, "{more:?} {line}: {output}");
     }
+
+    assert!(run(&site, &[("LANDLINE_KEY_FILE", "nobody.json")], "peek p1/billing").1.contains("add --password-file"));
 
     let key = fs::read_to_string(site.security.path("root.json")).unwrap();
     for line in ["topics describe p1/orders", "peek p1/billing"] {
@@ -127,4 +131,8 @@ async fn the_file_from_init_connects_the_commands(backend: Backend) {
         let (has_succeeded, output) = shell(format!("\"$0\" {line}"));
         assert!(has_succeeded, "{line}: {output}");
     }
+
+    let log = fs::read_to_string(&fixture.nodes[0].spec.log).unwrap();
+    let peek = log.lines().find(|line| line.contains("landline.ViewMessages")).unwrap();
+    assert!(peek.contains("serviceAccount:admin@landline.local"), "{peek}");
 }
