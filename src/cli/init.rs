@@ -8,6 +8,7 @@
 //! clone. The [secrets] are applied one at a time, so that an old copy of one is never applied along with another change.
 
 mod accounts;
+mod administrators;
 mod applied;
 pub(crate) mod arguments;
 mod capacity;
@@ -67,6 +68,17 @@ pub(super) fn is_directory(path: &Path) -> bool {
 fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
     let (common, given) = command.parts();
     let accounts = Account::requested(common);
+
+    if let Some(email) = &common.add_admin {
+        if !is_directory(&common.directory) {
+            return Err(InitError::AdminWithoutInstallation);
+        }
+
+        let directory = Directory::lock(&common.directory)?;
+        let setup = Setup::read(&common.directory)?;
+        setup.check_unchanged(&given)?;
+        return administrators::add(&directory, &setup, email, common.expires_in);
+    }
 
     if !is_directory(&common.directory) && !common.convert {
         return create(common, &given, &accounts);

@@ -94,25 +94,25 @@ impl Account {
         Ok(registry.keys.iter().any(|key| key.email == self.email())
             || copies.any(|entry| KeyFile::read(&entry.path()).is_ok_and(|file| file.client_email == self.email())))
     }
-
-    /// Fails if the account's key file exists but the nodes would not accept it as that account's.
-    fn has_key(&self, directory: &Directory, registry: &Registry) -> Result<bool, InitError> {
-        let path = directory.join(&self.file_name());
-        if path.symlink_metadata().is_err() {
-            return Ok(false);
-        }
-
-        let file = KeyFile::read(&path)?;
-        if file.client_email != self.email() {
-            return Err(InitError::OtherAccount { path, email: file.client_email });
-        }
-
-        let is_current = registry.find(&file.private_key_id).is_some_and(|key| !key.has_expired());
-        if is_current { Ok(true) } else { Err(InitError::OtherKey { path, email: file.client_email }) }
-    }
 }
 
-fn create_key(name: &str, email: &str, project: &str, token_uri: &str) -> Result<(NewFile, IssuedKey), InitError> {
+/// Fails if the key file exists but the nodes would not accept it as this account's.
+pub(super) fn has_key(directory: &Directory, registry: &Registry, name: &str, email: &str) -> Result<bool, InitError> {
+    let path = directory.join(name);
+    if path.symlink_metadata().is_err() {
+        return Ok(false);
+    }
+
+    let file = KeyFile::read(&path)?;
+    if file.client_email != email {
+        return Err(InitError::OtherAccount { path, email: file.client_email });
+    }
+
+    let is_current = registry.find(&file.private_key_id).is_some_and(|key| !key.has_expired());
+    if is_current { Ok(true) } else { Err(InitError::OtherKey { path, email: file.client_email }) }
+}
+
+pub(super) fn create_key(name: &str, email: &str, project: &str, token_uri: &str) -> Result<(NewFile, IssuedKey), InitError> {
     let (private, public) = KeyFile::create(email, project, token_uri)?;
     let content = format!("{:#}\n", serde_json::json!(private));
     Ok((NewFile::secret(name, &format!("the key of serviceAccount:{email}"), content), public))
@@ -152,7 +152,7 @@ pub(super) fn add(
 
     let mut added = Vec::new();
     for account in accounts {
-        if !account.has_key(directory, &registry)? {
+        if !has_key(directory, &registry, &account.file_name(), &account.email())? {
             added.push(account);
         }
     }

@@ -59,7 +59,11 @@ pub(crate) struct Common {
     #[arg(long, value_name = "PROJECT", value_parser = parse_project)]
     pub team: Vec<String>,
 
-    /// Reject the keys of --app and --team after this long, such as 90d; by default they do not expire
+    /// Add a key for another administrator to an existing directory
+    #[arg(long, value_name = "EMAIL", value_parser = parse_email, conflicts_with_all = ["app", "team", "convert"])]
+    pub add_admin: Option<String>,
+
+    /// Reject the keys of --app, --team and --add-admin after this long, such as 90d; by default they do not expire
     #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     pub expires_in: Option<Duration>,
 
@@ -113,7 +117,7 @@ pub(crate) struct Site {
     #[arg(long, value_name = "HOST", value_parser = parse_host_name)]
     pub name: Vec<String>,
 
-    /// The service account of the administrator's key; admin@landline.local by default
+    /// The service account of the administrator's key; admin@landline.local by default. See also --add-admin
     #[arg(long, value_name = "EMAIL", value_parser = parse_email)]
     pub admin: Option<String>,
 

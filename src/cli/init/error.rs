@@ -19,8 +19,10 @@ pub(crate) enum InitError {
     OtherPlatform(&'static str),
     #[error("--set has no effect on this command; edit the settings that it writes")]
     Setting,
-    #[error("--expires-in applies only to the keys of --app and --team; to renew the certificate, leave it out")]
+    #[error("--expires-in applies only to the keys of --app, --team and --add-admin; to renew the certificate, leave it out")]
     LifetimeWithoutKey,
+    #[error("--add-admin needs a directory from `landline init`; name the first administrator with --admin")]
+    AdminWithoutInstallation,
     #[error("--postgres converts this directory, so nothing was changed; add keys or use --convert in a separate run")]
     ConversionWithOtherTask,
     #[error("add --encrypt to an existing directory in a run of its own, without flags that make other changes")]
@@ -111,6 +113,7 @@ impl InitError {
                 | Self::OtherPlatform(_)
                 | Self::Setting
                 | Self::LifetimeWithoutKey
+                | Self::AdminWithoutInstallation
                 | Self::ConversionWithOtherTask
                 | Self::EncryptWithOtherChange
                 | Self::EncryptionRotation

@@ -246,3 +246,37 @@ fn an_existing_certificate_is_verified_and_copied_without_its_key() {
     assert_eq!(files["tls.key"], fs::read_to_string(&own.key).unwrap());
     fails_without_a_change(directory.path(), "host", 1, "replace tls.crt and tls.key");
 }
+
+#[test]
+fn another_administrator_gets_a_key_and_a_place_in_the_settings() {
+    for (platform, settings, members, restart) in [
+        (HOST, "landline.yaml", r#""serviceAccount:admin@landline.local,serviceAccount:ann@shop.example""#, "systemctl restart"),
+        (
+            "kubernetes --namespace queues",
+            "values.yaml",
+            r#"["serviceAccount:ann@shop.example", "serviceAccount:admin@landline.local"]"#,
+            "helm upgrade",
+        ),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, add) = (directory.path(), format!("{platform} --add-admin ann@shop.example"));
+        fails_without_a_change(directory, &add, 2, "--admin");
+        succeeds(directory, platform);
+
+        let before = contents(directory);
+        assert!(succeeds(directory, &add).contains(restart));
+        let key = "admin-ann@shop.example.json";
+        assert_eq!(changed(&before, directory), [key, "keys.json", "keys.lock", settings]);
+        assert!(contents(directory)[settings].contains(&format!("admins: {members}\n")));
+        assert_eq!(fs::metadata(directory.join(key)).unwrap().permissions().mode() & 0o777, 0o600);
+
+        let before = contents(directory);
+        assert!(succeeds(directory, &add).contains("nothing was changed") && contents(directory) == before);
+
+        // Replacing the key needs no restart.
+        fs::remove_file(directory.join(key)).unwrap();
+        let output = succeeds(directory, &add);
+        assert!(output.contains("stays valid") && !output.contains(restart), "{output}");
+        assert_eq!(changed(&before, directory), [key, "keys.json"]);
+    }
+}
