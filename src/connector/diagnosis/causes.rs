@@ -348,7 +348,7 @@ causes! {
         }
         ENCRYPTION_KEY_UNSHARED {
             name: "encryption_key_missing",
-            when: "Another running node lacks the topic's key, or runs release 0.9.0.",
+            when: "Another running node lacks the topic's key, or runs a release without encryption.",
             remedy: "Upgrade every node, and give each the same `ENCRYPTION_KEYS_FILE`. Until then, a topic that has never \
                      needed a key stores plain text, and any other rejects publishes.",
             metric: "`landline_encryption_rejected_publishes_total`",
