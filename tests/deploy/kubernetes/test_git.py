@@ -18,7 +18,6 @@ from release import CHART, LAST_RELEASE, RELEASES, Release, manual, run, wait_fo
 from support import BINARY, ROOT
 from traffic import Traffic
 
-ONBOARDING = "operating/onboarding.md"
 SECRETS = "operating/secrets.md"
 SECRET_FILES = ["password", "tls.key", "issuer.key", "broker-url", "database.sql", "admin.json", "shop-app.json"]
 SECRET_OBJECTS = {"landline-console": "password", "landline-tls": "tls.key", "landline-postgres": "broker-url"}
@@ -93,8 +92,8 @@ class TwoClones(Guide):
         containers = self.containers()
         team_key, revoked_key = self.second / "billing-team.json", self.first / "shop-app.json"
 
-        add, _on_a_host, commit, apply = manual(ONBOARDING, "1. Add the team")[:4]
-        self.within(self.second, add, manual(GIT, "Check a change")[0], commit, apply)
+        add, _on_a_host, commit = manual(GIT, "1. Add the team")[:3]
+        self.within(self.second, add, manual(GIT, "Check a change")[0], commit, APPLY)
         self.wait_until_accepted(team_key, True)
         self.wait_until_accepted(revoked_key, True)
 

@@ -16,7 +16,6 @@ from support import BINARY, ROOT, Node
 from traffic import Clients, Traffic, connect
 
 MIGRATION = "using/migration.md"
-ONBOARDING = "operating/onboarding.md"
 RECIPES = "using/recipes.md"
 RECOVERY = "operating/recovery.md"
 TLS = "operating/tls.md"
@@ -101,8 +100,9 @@ class Production(Guide):
 
     def onboard_team(self) -> None:
         self.follow(manual(GIT, "Create the repository")[0])
-        add, _add_on_a_host, commit, apply, _apply_on_a_host, *use = manual(ONBOARDING, "1. Add the team")
-        with self.port_forward(ONBOARDING):
+        add, _add_on_a_host, commit = manual(GIT, "1. Add the team")[:3]
+        apply, use = manual(GIT, "Make a change")[0], manual(GIT, "3. Connect")[:5]
+        with self.port_forward(GIT):
             self.assertRegex(self.follow(add, commit, apply, *use), r"(?s)invoice 1042.*roles/pubsub.editor")
         report("team: added")
 

@@ -137,7 +137,7 @@ class ArgoCD(Guide):
 
     def change_keys(self) -> None:
         containers = self.containers()
-        add, _add_on_a_host, commit = manual("operating/onboarding.md", "1. Add the team")[:3]
+        add, _add_on_a_host, commit = manual(GIT, "1. Add the team")[:3]
         self.follow(add, CHECK, commit)
         self.settle("added a team")
         self.wait_until_accepted(self.directory / "billing-team.json", True)
