@@ -170,7 +170,7 @@ class Examples(unittest.TestCase):
         page = "docs/operating/manual-setup.md"
         names, _services, certificates = code_blocks(page, "sh", "Certificates")
         nodes = code_blocks(page, "sh", "One node") + code_blocks(page, "sh", "Two nodes")
-        [create_key] = code_blocks("docs/operating/authentication.md", "sh")
+        create_key, *_ = code_blocks("docs/operating/authentication.md", "sh")
         output = self.shell(names, certificates, *nodes, create_key)
         for shown in code_blocks(page, "text"):
             self.assertIn(without_message_ids(shown), without_message_ids(output))
