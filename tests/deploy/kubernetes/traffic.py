@@ -173,7 +173,7 @@ class TrafficWithBacklog(Traffic):
         kept: dict[str, bytes] = {}
 
         def has_all() -> bool:
-            response = self.subscriber.pull({"subscription": self.backlog, "max_messages": 1000, "return_immediately": True})
+            response = self.subscriber.pull({"subscription": self.backlog, "max_messages": 1000})
             kept.update((item.message.message_id, item.message.data) for item in response.received_messages)
             return self.published.items() <= kept.items()
 
