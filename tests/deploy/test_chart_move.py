@@ -31,6 +31,9 @@ class Move(unittest.TestCase):
             job, node = pod(one(objects, "Job")), pod(one(objects, "Deployment"))["containers"][0]
 
             self.assertEqual(job["volumes"], [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}])
+            annotations = one(objects, "Deployment")["metadata"]["annotations"]
+            self.assertEqual(annotations["landline/move"], one(objects, "Job")["metadata"]["name"])
+
             [broker] = [item for item in node["env"] if item["name"] == "CONNECTORS_GCP_BROKER_URL"]
             for container in node, job["containers"][0]:
                 self.assertIn(MOVE_FROM, container["env"])

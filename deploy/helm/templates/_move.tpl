@@ -30,6 +30,11 @@ spec:
     {{- end }}
 {{- end -}}
 
+{{- /* A Job's pod is immutable, so a changed one gets another name. */ -}}
+{{- define "landline.moveJob" -}}
+{{ include "landline.fullname" . }}-move-{{ include "landline.movePod" . | sha256sum | trunc 5 }}
+{{- end -}}
+
 {{- /* Rejects the upgrades that would serve the new broker without the volume's data. */ -}}
 {{- define "landline.checkMove" -}}
 {{- $name := include "landline.fullname" . -}}
@@ -41,11 +46,12 @@ spec:
     {{- fail (printf "moveFromEmbedded: the volume claim %s does not exist. If its data has moved, remove the value." $claim) -}}
   {{- end -}}
 {{- else if ne .Values.mode "embedded" -}}
-  {{- $deployment := lookup "apps/v1" "Deployment" .Release.Namespace $name -}}
+  {{- $jobName := lookup "apps/v1" "Deployment" .Release.Namespace $name | dig "metadata" "annotations" "landline/move" "" -}}
+  {{- $job := and $jobName (lookup "batch/v1" "Job" .Release.Namespace $jobName) -}}
   {{- if (include "landline.installedSpec" . | fromJson).replicas -}}
     {{- fail (printf "changing mode to %s would leave the messages in the volume claim %s behind. Set moveFromEmbedded to true. To start without them, first run `kubectl delete statefulset %s --namespace %s`." .Values.mode $claim $name .Release.Namespace) -}}
-  {{- else if and (dig "metadata" "annotations" "landline/moving" "" $deployment) (not (dig "status" "readyReplicas" 0 $deployment)) -}}
-    {{- fail (printf "moveFromEmbedded: no node is ready, so the move may not have finished. Keep the value until one is. To go on without it, first run `kubectl delete deployment %s --namespace %s`." $name .Release.Namespace) -}}
+  {{- else if and $job (not (dig "status" "succeeded" 0 $job)) -}}
+    {{- fail (printf "moveFromEmbedded: the move has not finished, so keep the value. To go on without the data, first run `kubectl delete job %s --namespace %s`." $jobName .Release.Namespace) -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -51,7 +51,7 @@ kind: Deployment
 metadata:
   name: {{ include "landline.fullname" . }}
   {{- $annotations := ternary (dict "landline/keeps-replicas" "true") dict (not (empty $kept)) }}
-  {{- if include "landline.moving" . }}{{ $_ := set $annotations "landline/moving" "true" }}{{ end }}
+  {{- if include "landline.moving" . }}{{ $_ := set $annotations "landline/move" (include "landline.moveJob" .) }}{{ end }}
   {{- include "landline.metadata" (dict "root" . "annotations" $annotations) | nindent 2 }}
 spec:
   {{- if not .Values.autoscaling.enabled }}

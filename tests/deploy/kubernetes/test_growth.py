@@ -41,7 +41,7 @@ class Growth(Guide):
 
     def check_that_a_failed_move_can_be_rolled_back(self) -> None:
         self.follow(APPLY.splitlines()[0], f"{UPGRADE} --set postgres.parameters.max_size=nonsense")
-        self.assertIn("may not have finished", self.follow(f"! {UPGRADE} --set moveFromEmbedded=false 2>&1"))
+        self.assertIn("has not finished", self.follow(f"! {UPGRADE} --set moveFromEmbedded=false 2>&1"))
         self.roll_back()
 
     def check_that_the_old_pod_stays_out(self, old: dict) -> None:
