@@ -101,7 +101,10 @@ class Move(unittest.TestCase):
     def audited(self) -> TrafficWithBacklog:
         return TrafficWithBacklog(f"127.0.0.1:{self.variables['API']}", self.directory / "admin.json", ordered=True)
 
-    def test_the_move_loses_nothing_and_the_old_node_stays_out(self) -> None:
+    def test_the_move_loses_no_encrypted_message_and_the_old_node_stays_out(self) -> None:
+        install = "install -m 600 -t /etc/landline encryption-keys.yaml landline.yaml"
+        self.follow("landline init host --encrypt", install, RESTART, WAIT)
+
         with self.audited() as traffic:
             self.follow(CONVERT, INSTALL)
             traffic.wait_for_progress()
@@ -131,7 +134,7 @@ class Move(unittest.TestCase):
 
     def kill_move_at_its_first_message(self) -> None:
         def sql(statement: str) -> str:
-            return self.follow(f'psql "${{DB_ADMIN_URL%/*}}/landline" -XAtq <<\'END\'\n{statement}\nEND').strip()
+            return self.follow(f"psql \"${{DB_ADMIN_URL%/*}}/landline\" -XAtq <<'END'\n{statement}\nEND").strip()
 
         sql("""CREATE FUNCTION hang() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(600); RETURN NEW; END';
             CREATE TRIGGER hang BEFORE INSERT ON landline.chunks FOR EACH ROW EXECUTE FUNCTION public.hang();""")

@@ -93,7 +93,12 @@ class Orders:
     def consume_up_to(self, last: int) -> list[tuple[int, str]]:
         """Returns the new deliveries."""
         first = len(self.deliveries)
-        wait_until(lambda: self.consume() or last in dict(self.deliveries[first:]), f"message {last}", interval=0.01)
+
+        def has_arrived() -> bool:
+            self.consume()
+            return last in dict(self.deliveries[first:])
+
+        wait_until(has_arrived, f"message {last}", interval=0.01)
         return self.deliveries[first:]
 
 
@@ -146,7 +151,9 @@ class SecondSite(unittest.TestCase):
         """Returns the time until which the standby had replicated."""
         self.assertFalse(node.is_ready())
         # As if it had been copied from a primary with synchronous standbys.
-        self.follow("""psql "$STANDBY_ADMIN_URL" -c "ALTER SYSTEM SET synchronous_standby_names = db2" -c 'SELECT pg_reload_conf()'""")
+        self.follow(
+            """psql "$STANDBY_ADMIN_URL" -c "ALTER SYSTEM SET synchronous_standby_names = db2" -c 'SELECT pg_reload_conf()'"""
+        )
 
         [printed] = re.findall("Replicated until (.+)", self.follow(PROMOTE))
         wait_until(node.is_ready, "the promoted site", node.output)
