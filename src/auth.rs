@@ -56,7 +56,7 @@ use self::{
 };
 use crate::{
     audit::{Actor, AuditLog, Record, method},
-    connector::key_uses::{KeyLedger, KeyUses},
+    connector::{key_uses::KeyUses, operations::key_ledger::KeyLedger},
 };
 
 /// The `AUTH` setting.

@@ -5,10 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Authenticator, Caller, review::Key};
-use crate::connector::{
-    Connector, ConnectorError,
-    key_uses::{KeyHold, KeyLedger},
-};
+use crate::connector::{Connector, ConnectorError, key_uses::KeyHold, operations::key_ledger::KeyLedger};
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeyUsage {

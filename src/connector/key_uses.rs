@@ -1,7 +1,5 @@
 //! When this node last accepted each service account key.
 
-mod ledger;
-
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{
@@ -13,12 +11,10 @@ use std::{
 
 use parking_lot::RwLock;
 
-pub(crate) use self::ledger::KeyLedger;
-
 /// Seconds since the epoch, by key ID.
 pub(crate) type LastUses = BTreeMap<String, u64>;
 
-fn now() -> u64 {
+pub(super) fn now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod backlog;
 pub(crate) mod counters;
 pub(crate) mod decode;
 pub(crate) mod finality;
+pub(crate) mod key_ledger;
 mod newest;
 pub mod peek;
 pub mod redrive;

@@ -54,7 +54,7 @@ system_records! {
     /// Shows that the only node has stopped cleanly.
     CLEAN_STOP = "clean-stop", written_by: "connector::cluster::stranding", backed_up: false;
     /// When each service account key was last used.
-    KEY_USES = "key-uses", written_by: "connector::key_uses", backed_up: false;
+    KEY_USES = "key-uses", written_by: "connector::operations::key_ledger", backed_up: false;
     /// Followed by a process's instance ID. The body is its node ID.
     PEER_NODES = "peers/nodes/", written_by: "connector::peers", backed_up: false;
     /// Followed by a query ID, which begins with the time of the query.

@@ -14,7 +14,6 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Mutex, time::timeout};
 
-use super::{KeyUses, LastUses, now};
 use crate::{
     broker::{Engine, EngineError, Kind},
     connector::{
@@ -23,6 +22,7 @@ use crate::{
             liveness::{Function, Instance, Nodes},
             records::{self, ABSENT, KEY_USES},
         },
+        key_uses::{KeyUses, LastUses, now},
         peers::{Peers, Query},
         record,
         supervisor::Supervisor,
