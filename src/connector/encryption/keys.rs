@@ -99,9 +99,11 @@ pub(super) struct View {
 }
 
 impl View {
-    /// The versions that this node has and that no node has destroyed, newest first.
+    /// The versions that this node has and that no node has destroyed, newest first. An older copy of the file still has a
+    /// destroyed version, and the latest copy would erase whatever that encrypted.
     pub fn enabled<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
-        let is_destroyed = move |id: &KeyId| self.agreement.nodes.values().any(|node| node.destroyed.contains(id));
+        let Agreement { nodes, ledger, .. } = &*self.agreement;
+        let is_destroyed = move |id: &KeyId| ledger.swept.contains(id) || nodes.values().any(|node| node.destroyed.contains(id));
         self.keys.ids_of(name).filter(move |id| !is_destroyed(id)).filter_map(move |id| self.keys.held.get(&id))
     }
 

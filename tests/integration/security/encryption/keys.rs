@@ -26,6 +26,7 @@ for_every_backend!(
     a_missing_key_stops_publishes_and_uses_no_attempt,
     a_missing_key_holds_back_only_its_own_ordering_keys,
     destroying_a_version_erases_only_its_messages,
+    an_older_file_does_not_encrypt_with_a_destroyed_version,
 );
 for_durable_backends!(a_topic_never_returns_to_plain_text);
 for_two_nodes!(a_version_is_used_once_every_node_has_it, a_node_without_the_default_key_stores_no_plain_text);
@@ -163,6 +164,26 @@ async fn destroying_a_version_erases_only_its_messages(backend: Backend) {
         assert_eq!(texts(&api.pull_once(subscription, 10).await), ["kept"]);
     }
     eventually("the record of the restored messages", SOON, async || is_audited(&restored)).await;
+}
+
+async fn an_older_file_does_not_encrypt_with_a_destroyed_version(backend: Backend) {
+    let site = Site::start(backend, &Keys::one(), &[]).await;
+    let api = site.fixture.api().await;
+    let topic = create_topic(&api, "cards", KEY).await;
+    let subscription = api.create_subscription("billing", &topic).await;
+    api.publish_texts(&topic, &["erased"]).await;
+
+    let latest = Keys::default().with(KEY, 2, &[1]);
+    site.load(&latest).await;
+    eventually("the audit record", SOON, async || site.logs().contains("landline.EraseMessages")).await;
+
+    site.load(&Keys::one()).await;
+    eventually("a rejection", SOON, async || api.call(publish_request(&topic, [message("erased")])).await.is_err()).await;
+    assert_rejected(&api, &topic).await;
+
+    site.load(&latest).await;
+    publish_soon(&api, &topic, "kept").await;
+    assert_eq!(texts(&api.pull(&subscription, 1).await), ["kept"]);
 }
 
 async fn a_topic_never_returns_to_plain_text(backend: Backend) {
