@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import tempfile
 import unittest
@@ -234,6 +235,14 @@ class Pages(unittest.TestCase):
         expect_states("live", "waiting", "waiting", "live", "live", "live")
         tails.pop().close(run_before_unload=True)
         expect_states("live", "waiting", "live", "live", "live")
+
+    def test_the_brokers_figures_have_grouped_digits(self):
+        self.create("figures")
+        for _ in range(1000):
+            self.nodes[0].call("GET", "topics/figures")
+
+        statements = self.user("anna", "/").locator("dt:text('Statements sent to PostgreSQL') + dd")
+        expect(statements).to_have_text(re.compile(r"^\d{1,3}(,\d{3})+$"))
 
     def test_long_names_hide_nothing(self):
         project, name, function = "p" * 30, "n" * 255, "f" * 200

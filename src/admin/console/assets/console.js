@@ -9,7 +9,7 @@ let restorePosition = () => {};
 
 /** @returns {void} */
 function groupDigits() {
-  for (const cell of document.querySelectorAll(".tiles b, td.n, #counters dd, #measures dd, #matches, .states b, .attention small, .flow small:not([title])")) {
+  for (const cell of document.querySelectorAll(".tiles b, td.n, #counters dd, #metrics dd, #matches, .states b, .attention small, .flow small:not([title])")) {
     cell.textContent = cell.textContent.replace(/\d{4,}/g, (digits) => BigInt(digits).toLocaleString("en"));
   }
 }
