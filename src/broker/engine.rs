@@ -113,7 +113,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// goes to another.
     fn rest(&self, queue: &QueueRef, session: &Arc<Session>);
 
-    /// Returns the sessions of this session's [client](super::ClientTag) that hold [read](super::unread) messages, whether they
+    /// Returns the sessions of this session's [client](super::ClientTag) that hold [read](unread) messages, whether they
     /// are attached to any node or not. That can include this session. For `duration`, the client's other sessions can find it.
     async fn join_client(&self, queue: &QueueRef, session: &Arc<Session>, duration: Duration) -> Result<Vec<u64>, EngineError>;
 
@@ -161,7 +161,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Releases messages that never reached a consumer. They are available at once, and no attempt is counted.
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError>;
 
-    /// Applies the action to those of the leases that [no client has extended](super::unread). Returns the state that each lease
+    /// Applies the action to those of the leases that [no client has extended](unread). Returns the state that each lease
     /// had, in order.
     async fn change_unread(
         &self,

@@ -41,7 +41,7 @@ pub enum Durability {
 pub(crate) struct Options {
     /// `None` leaves the choice to the engine.
     pub durability: Option<Durability>,
-    /// The caller will tell the engine of [outages](super::outages), and no lease expires until then.
+    /// The caller will tell the engine of [outages](super::common::outages), and no lease expires until then.
     pub expects_service: bool,
 }
 

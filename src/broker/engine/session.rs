@@ -114,7 +114,7 @@ const NODE_SESSION_MASK: u64 = 0xfff0_0000;
 const NODE_SESSION: u64 = 0xa5c0_0000;
 
 /// The same for a consumer that is part of the node, such as a push worker. Nobody continues its deliveries after an
-/// [outage](super::outages), so its leases get no grace. The numbers repeat after a million sessions.
+/// [outage](crate::broker::common::outages), so its leases get no grace. The numbers repeat after a million sessions.
 pub(crate) fn next_node_session_id() -> u64 {
     static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(rand::random_range(1..1 << 62)));
     (NEXT.fetch_add(1, Ordering::Relaxed) & !NODE_SESSION_MASK) | NODE_SESSION

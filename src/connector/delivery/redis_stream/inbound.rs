@@ -40,9 +40,9 @@ pub(super) struct Inbound {
 
 impl Inbound {
     pub fn open(delivery: Arc<Delivery>, name: TopicName) -> Option<Self> {
-        let state: Arc<str> = name.short().into();
-        let stream = delivery.broker.redis_extras()?.native_stream(Direction::Inbound, &state)?;
-        let source = LockedStream::new(stream, delivery.observer.meters.topics.get(&state).redis_stream.clone());
+        let channel: Arc<str> = name.short().into();
+        let stream = delivery.broker.redis_extras()?.native_stream(Direction::Inbound, &channel)?;
+        let source = LockedStream::new(stream, delivery.observer.meters.topics.get(&channel).redis_stream.clone());
         Some(Self { delivery, name, source, rejected: Vec::new(), finished: Vec::new() })
     }
 
