@@ -180,7 +180,9 @@ class Examples(unittest.TestCase):
 
     def test_encryption(self) -> None:
         page = "docs/operating/encryption.md"
-        [destroy] = re.findall(r"^ +(landline encryption-keys destroy .+)$", (ROOT / page).read_text(encoding="utf-8"), re.MULTILINE)
+        [destroy] = re.findall(
+            r"^ +(landline encryption-keys destroy .+)$", (ROOT / page).read_text(encoding="utf-8"), re.MULTILINE
+        )
         erased = "curl -s localhost:9090/metrics | grep '^landline_encryption_erased_messages_total 1$'"
         # Until the node has reloaded the file, it still delivers the message.
         unreadable = "while landline peek shop/billing | grep -q card-4111; do sleep 0.2; done"
@@ -201,7 +203,8 @@ class Examples(unittest.TestCase):
             "ID=$(landline topics publish shop/orders --message order-1042 --format 'value(messageIds)')",
             find,
             move,
-            "for id in billing quarantine; do landline subscriptions pull shop/$id --limit 9 --format 'value(message.data)' >$id; done",
+            "pull() { landline subscriptions pull shop/$1 --limit 9 --format 'value(message.data)' >$1; }",
+            "pull billing; pull quarantine",
         )
 
         received = [(self.directory / name).read_text(encoding="utf-8") for name in ("billing", "quarantine")]

@@ -4,7 +4,7 @@ import base64
 import subprocess
 
 from harness import Case
-from support import BINARY, fetch, wait_until
+from support import BINARY, Node, fetch, wait_until
 
 KEY = "projects/shop/locations/global/keyRings/landline/cryptoKeys/orders"
 OTHER_KEY = f"{KEY}-other"
@@ -73,6 +73,23 @@ class EncryptionKeys(Case):
         wait_until(lambda: MISSING in self.metrics(), "the metric")
         self.assert_result(self.admin("diagnose", "shop/billing"), 2, version)
         self.assert_result(self.admin("diagnose"), 2, f"projects/shop/subscriptions/billing needs version 1 of {KEY}")
+
+    def test_a_key_name_from_an_earlier_release_is_a_finding_until_its_key_exists(self) -> None:
+        unused, topic = f"{KEY}-unused", "projects/shop/topics/earlier"
+        self.node.stop()
+        # The emulator stores the name as those releases did.
+        emulator = (BINARY, "emulator", "--data-dir", self.directory / "data")
+        with Node({}, self.directory / "emulator.log", emulator) as earlier:
+            earlier.call("PUT", "topics/earlier", {"kmsKeyName": unused})
+            earlier.stop()
+        self.node.start()
+
+        self.node.call("POST", "topics/earlier:publish", {"messages": [{"attributes": {"a": "b"}}]})
+        for arguments in [(topic,), ()]:
+            self.assert_result(self.admin("diagnose", *arguments), 2, "WARNING topic_key_unused", unused)
+
+        self.keys("create", unused)
+        wait_until(lambda: self.admin("diagnose", topic).returncode == 0, "the reload")
 
     def test_a_restore_lists_its_keys_before_it_writes(self) -> None:
         version, for_publishes = self.first_version(), f"{KEY}, for publishes"
