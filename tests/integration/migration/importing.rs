@@ -6,10 +6,11 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use prost::Message;
 use prost_types::{DescriptorProto, FileDescriptorProto, FileDescriptorSet};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use super::harness::{Migration, ORDERS, subscription, transform};
 use crate::{
-    fixture::{Backend, Fixture, api::publish_request, message, rest},
+    fixture::{Backend, Fixture, api::publish_request, encryption::Keys, message, rest},
     for_one_backend,
 };
 
@@ -22,8 +23,19 @@ for_one_backend!(
 
 const KEY: &str = "projects/shop/locations/eu/keyRings/ring/cryptoKeys/one";
 
+/// Starts a source and a destination that both have [`KEY`] and a second key.
+async fn start_with_keys(backend: Backend) -> (Migration, ([Fixture; 2], TempDir)) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("keys.json");
+    Keys::default().with(KEY, 1, &[]).with(&KEY.replace("one", "two"), 1, &[]).write(&file);
+
+    let settings = [("ENCRYPTION_KEYS_FILE", file.to_str().unwrap())];
+    let servers = [Fixture::start_with(backend, &settings).await, Fixture::start_with(backend, &settings).await];
+    (Migration::between(servers[0].nodes[0].address, servers[1].nodes[0].address).await, (servers, directory))
+}
+
 async fn a_live_import_copies_policies_and_reports_differences(backend: Backend) {
-    let (migration, _servers) = Migration::start(backend, backend).await;
+    let (migration, _servers) = start_with_keys(backend).await;
     let bindings = json!([{"role": "roles/pubsub.publisher", "members": ["group:shop@example.com"]}]);
     let hook =
         subscription("hook", json!({"enableMessageOrdering": true, "pushConfig": {"pushEndpoint": "http://127.0.0.1:9/"}}));
@@ -53,7 +65,7 @@ async fn a_live_import_copies_policies_and_reports_differences(backend: Backend)
 }
 
 async fn apply_converges_on_keys_tags_and_nested_defaults(backend: Backend) {
-    let (migration, _servers) = Migration::start(backend, backend).await;
+    let (migration, _servers) = start_with_keys(backend).await;
     for (key, enforced, summary) in [(KEY.to_owned(), true, "2 created"), (KEY.replace("one", "two"), false, "1 updated")] {
         let (tags, storage) =
             (json!({"123/env": "prod"}), json!({"allowedPersistenceRegions": ["europe-west1"], "enforceInTransit": enforced}));
