@@ -25,21 +25,22 @@ TARGET = 0.7
 LABELS = {"landline-deduplicate-by": "id", "landline-deduplicate-for": "1h"}
 
 
-def start(stack: contextlib.ExitStack, broker: str) -> servers.Process:
+def start(stack: contextlib.ExitStack, broker: str, settings: dict[str, str] | None = None) -> tuple[servers.Process, list[int]]:
+    """Returns a node, and the process of its broker if that has one."""
     directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    url = f"embedded:{directory}/data"
+    url, pids = f"embedded:{directory}/data", []
     if broker == "redis":
         redis = servers.Redis(directory, "everysec")
         stack.callback(redis.kill)
-        url = redis.url
+        url, pids = redis.url, [redis.pid]
     elif broker == "postgres":
         database = Postgres(servers.free_port(), directory / "postgres.log", SETTINGS)
         stack.callback(database.kill)
-        url = database.url
-    node = servers.landline(url)
+        url, pids = database.url, [database.process.pid]
+    node = servers.landline(url, settings)
     stack.callback(node.kill)
     wait_until(lambda: rest(node, "GET", "topics") is not None, "the node", ignoring=OSError)
-    return node
+    return node, pids
 
 
 def rest(node: servers.Process, method: str, path: str, **body: object) -> dict:
@@ -68,7 +69,7 @@ def run(broker: str, key_counts: list[int], messages: int, rounds: int) -> bool:
     """Returns whether every ratio reaches the target."""
     reached = True
     with contextlib.ExitStack() as stack:
-        node = start(stack, broker)
+        node, _ = start(stack, broker)
         rest(node, "PUT", "topics/with", labels=LABELS)
         rest(node, "PUT", "topics/without", labels={})
         first, keys = publish_first_key(node), 0

@@ -26,6 +26,7 @@ ARGUMENTS = {
     "console": "--subscriptions 10 --seconds 1",
     "crowds": "--crowds small-node quiet-exports --seconds 3",
     "deduplication": "--keys 1000 --messages 1000 --rounds 1",
+    "encryption": "--messages 2000 --rounds 1",
     "delay": "--messages 2000 --seconds 0.5",
     "delivery_counts": "--brokers embedded --seconds 1",
     "exports": "--messages 40000 --rounds 1",
