@@ -7,7 +7,7 @@ use std::{
 
 use super::{Operations, peek::MAX_FOUND};
 use crate::{
-    connector::{ConnectorError, selector::Selector},
+    connector::{ConnectorError, encryption::key_of, selector::Selector},
     model::SubscriptionName,
 };
 
@@ -17,6 +17,7 @@ const SEARCH_TIME: Duration = Duration::from_secs(2);
 
 impl Operations {
     /// Returns what `select` makes of the data of up to `limit` messages before a position, newest first, and where to continue.
+    /// A message whose key is missing could be a match, so the search ends before it, and fails when it is continued.
     pub(crate) async fn search_newest<T>(
         &self,
         name: &SubscriptionName,
@@ -40,7 +41,12 @@ impl Operations {
             while let Some(from) = next.filter(|from| *from < end) {
                 let found = self.search(name, &Selector::default(), from, MAX_FOUND).await?;
                 for peeked in found.messages.iter().filter(|peeked| peeked.place < end) {
-                    newest.extend(select(peeked.message.data()).map(|result| (peeked.place, result)));
+                    let result = match key_of(peeked.message.wire()) {
+                        None => select(peeked.message.data()).map(Ok),
+                        Some(key) if self.resources.encryption.is_erased(key.id) => None,
+                        Some(key) => Some(Err(key)),
+                    };
+                    newest.extend(result.map(|result| (peeked.place, result)));
                     scanned += 1;
                 }
                 newest.drain(..newest.len().saturating_sub(wanted));
@@ -48,7 +54,17 @@ impl Operations {
             }
 
             end = if newest.len() == wanted { newest[0].0 } else { start };
-            results.extend(newest.into_iter().rev().map(|(_, result)| result));
+            for (place, result) in newest.into_iter().rev() {
+                match result {
+                    Ok(result) => results.push(result),
+                    Err(_) if !results.is_empty() => return Ok((results, Some(place + 1))),
+                    Err(key) => {
+                        return Err(ConnectorError::Key(format!(
+                            "The next record in {name} cannot be decrypted without {key}. Add it to ENCRYPTION_KEYS_FILE."
+                        )));
+                    }
+                }
+            }
             // Positions can be sparse.
             width = if scanned < WINDOW / 2 { width.saturating_mul(2) } else { width };
         }

@@ -30,7 +30,7 @@ for_every_backend!(
 );
 for_durable_backends!(a_topic_never_returns_to_plain_text);
 for_two_nodes!(a_version_is_used_once_every_node_has_it, a_node_without_the_default_key_stores_no_plain_text);
-for_one_backend!(only_a_preload_may_name_a_key_that_its_project_lacks);
+for_one_backend!(only_a_preload_may_name_a_key_that_its_project_lacks, the_audit_log_does_not_skip_records_that_lack_their_key);
 
 pub async fn assert_rejected(api: &Api, topic: &str) {
     let failure = api.failure(publish_request(topic, [message(SECRET)])).await;
@@ -184,6 +184,21 @@ async fn an_older_file_does_not_encrypt_with_a_destroyed_version(backend: Backen
     site.load(&latest).await;
     publish_soon(&api, &topic, "kept").await;
     assert_eq!(texts(&api.pull(&subscription, 1).await), ["kept"]);
+}
+
+async fn the_audit_log_does_not_skip_records_that_lack_their_key(backend: Backend) {
+    let site = Site::start(backend, &Keys::one().by_default(KEY), &[("AUDIT_TOPIC", "projects/ops/topics/audit")]).await;
+    let api = site.fixture.api().await;
+    let earlier = create_topic(&api, "earlier", "").await;
+    eventually("the earlier record", SOON, async || site.run("audit").contains(&earlier)).await;
+
+    site.load(&Keys::default().with(OTHER_KEY, 1, &[]).by_default(OTHER_KEY)).await;
+    let later = create_topic(&api, "later", "").await;
+    let audit = || site.command("audit").output().unwrap();
+    eventually("the later record", SOON, async || String::from_utf8_lossy(&audit().stdout).contains(&later)).await;
+
+    let output = audit();
+    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(KEY), "{output:?}");
 }
 
 async fn a_topic_never_returns_to_plain_text(backend: Backend) {
