@@ -51,7 +51,7 @@ local CONFIG = '<'
     .. 'I4' -- max_attempts: 0 without a dead-letter policy
     .. 'I8' -- retention: the retention period
     .. 'I1I1' -- retain, detached: whether acknowledged messages are retained, and whether the queue is detached
-    .. 'I8' -- version: that of the subscription's record, or INFINITE once the queue is closed
+    .. 'I8' -- version: the record's version at its latest update, or 0; INFINITE once the queue is closed
 local CHUNK = '<c8I2I2I4I8I8I1I2'
 local LEASE = '<I8c8I8I8I1'
 -- The same with the beginning of its set.

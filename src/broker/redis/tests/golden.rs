@@ -217,6 +217,8 @@ async fn nodes_read_a_queue_at_the_offsets_at_which_lua_writes_it() {
     assert_eq!(read("s", state::STORED_AT), Some(12));
     assert_eq!(read("s", state::USED_AT), Some(START_MS + 1000));
 
+    // Only an update stores the version.
+    rig.queue(1, |_| {}).await;
     let record = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap();
     assert_eq!(read("c", state::VERSION_AT), Some(record.version));
 }
