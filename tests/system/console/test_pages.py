@@ -237,12 +237,14 @@ class Pages(unittest.TestCase):
         expect_states("live", "waiting", "live", "live", "live")
 
     def test_the_brokers_figures_have_grouped_digits(self):
-        self.create("figures")
-        for _ in range(1000):
-            self.nodes[0].call("GET", "topics/figures")
+        def enlarge(route) -> None:
+            html = re.sub(r"(?<=Publish commits</dt><dd>)\d+", "1234567", route.fetch().text())
+            route.fulfill(body=html, content_type="text/html")
 
-        statements = self.user("anna", "/").locator("dt:text('Statements sent to PostgreSQL') + dd")
-        expect(statements).to_have_text(re.compile(r"^\d{1,3}(,\d{3})+$"))
+        anna = self.user("anna", "/")
+        anna.route(anna.url, enlarge)
+        anna.reload()
+        expect(anna.locator("dt:text('Publish commits') + dd")).to_have_text("1,234,567")
 
     def test_long_names_hide_nothing(self):
         project, name, function = "p" * 30, "n" * 255, "f" * 200
