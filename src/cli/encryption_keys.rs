@@ -115,7 +115,7 @@ fn carry_out(verb: &Verb, config: &Config) -> Result<(Conclusion, Vec<String>), 
             let before = keys.clone();
             let line = destroy(&mut keys, name, *version)?;
             if keys != before {
-                return Ok((Conclusion::Unconfirmed, warning(name, *version)));
+                return Ok((Conclusion::Unconfirmed, warning(&keys, name, *version)));
             }
             (false, line)
         }
@@ -202,12 +202,16 @@ fn destroy(file: &mut EncryptionKeys, name: &str, number: u32) -> Result<String,
     }
 }
 
-fn warning(name: &str, number: u32) -> Vec<String> {
-    vec![
+fn warning(file: &EncryptionKeys, name: &str, number: u32) -> Vec<String> {
+    let mut lines = vec![
         format!("This would destroy version {number} of {name}."),
         "Every message that it encrypted would be erased, in backlogs and in backups. That cannot be undone.".to_owned(),
-        "Nothing was changed. To destroy the version, add --yes.".to_owned(),
-    ]
+    ];
+    if file.default_key.as_deref() == Some(name) {
+        lines.push("This is the default key, so that includes the records in AUDIT_TOPIC, unless it has its own key.".to_owned());
+    }
+    lines.push("Nothing was changed. To destroy the version, add --yes.".to_owned());
+    lines
 }
 
 fn versions<'f>(file: &'f mut EncryptionKeys, name: &str) -> Result<&'f mut Vec<KeyVersion>, EncryptionKeysError> {

@@ -101,6 +101,15 @@ fn simultaneous_rotations_lose_no_version() {
 }
 
 #[test]
+fn the_preview_of_destroying_a_default_key_names_the_audit_records() {
+    let directory = Directory::new();
+    directory.keys(&format!("create {KEY} --default"), 0);
+    directory.keys(&format!("rotate {KEY}"), 0);
+
+    directory.changes_nothing(&format!("destroy {KEY} --version 1"), 2, "the records in AUDIT_TOPIC");
+}
+
+#[test]
 fn a_version_is_destroyed_only_after_a_rotation_and_with_confirmation() {
     let directory = Directory::with_key();
     let destroy = format!("destroy {KEY} --version 1");
