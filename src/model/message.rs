@@ -332,7 +332,8 @@ impl EncodedMessage {
     /// An encrypted encoding with `length` bytes of data in place of its ciphertext, if `fill` can provide them.
     pub(crate) fn with_plaintext(encrypted: &[u8], length: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
         let span = ciphertext_field(encrypted)?.span;
-        let mut wire = Vec::with_capacity(encrypted.len() - span.len() + FIELD_HEAD_BYTES + length);
+        // With spare capacity, `Bytes` would need a second allocation.
+        let mut wire = Vec::with_capacity(encrypted.len() - span.len() + 1 + varint_len(length as u64) + length);
         wire.extend_from_slice(&encrypted[..span.start]);
         if length > 0 {
             put_key(&mut wire, 1, 2);

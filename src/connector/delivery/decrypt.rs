@@ -37,12 +37,14 @@ impl Delivery {
     ) -> usize {
         state.has_encrypted_messages.store(true, Relaxed);
         let mut decryptor = self.resources.encryption.decryptor();
+        let mut has_unreadable = false;
         for leased in &mut batch.messages {
-            if let Some(message) = decryptor.decrypt(&leased.message) {
-                leased.message = message;
+            match decryptor.decrypt(&leased.message) {
+                Some(message) => leased.message = message,
+                None => has_unreadable |= is_encrypted(leased),
             }
         }
-        if !batch.messages.iter().any(is_encrypted) {
+        if !has_unreadable {
             return 0;
         }
 
