@@ -86,13 +86,13 @@ impl From<NodeFinding> for Finding {
 pub(crate) struct TopicDiagnosis {
     pub topic: String,
     pub findings: Vec<Finding>,
-    pub expiry: Option<Expiry>,
+    pub expiry: Option<ExpiryForecast>,
     pub quotas: Vec<Quota>,
     pub storage: Vec<ProjectStorage>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Expiry {
+pub(crate) struct ExpiryForecast {
     pub after_seconds: u64,
     pub prefix: String,
     pub restart_time: Option<String>,

@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 
 use super::{
     ApiError, Sorted, Viewer,
-    responses::{ExpiringSubscription, Expiry, Finding, Quota, TopicDiagnosis},
+    responses::{ExpiringSubscription, ExpiryForecast, Finding, Quota, TopicDiagnosis},
 };
 use crate::{
     admin::{
@@ -45,7 +45,7 @@ pub(super) async fn diagnosis(
     }))
 }
 
-fn expiry(Forecast { expiry, subscriptions, disturbed_ms, .. }: Forecast, is_visible: bool) -> Expiry {
+fn expiry(Forecast { expiry, subscriptions, disturbed_ms, .. }: Forecast, is_visible: bool) -> ExpiryForecast {
     let listed = subscriptions.iter().take(if is_visible { MAX_LISTED } else { 0 }).map(|(name, last, deadline_ms)| {
         ExpiringSubscription {
             subscription: name.to_string(),
@@ -56,7 +56,7 @@ fn expiry(Forecast { expiry, subscriptions, disturbed_ms, .. }: Forecast, is_vis
     });
     let listed: Vec<_> = listed.collect();
 
-    Expiry {
+    ExpiryForecast {
         after_seconds: expiry.period_ms / 1000,
         prefix: expiry.prefix,
         restart_time: timestamp(disturbed_ms).filter(|_| disturbed_ms > expiry.since_ms),

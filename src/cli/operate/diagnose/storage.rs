@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use serde_json::json;
 
 use crate::{
-    admin::responses::{Expiry, ListedHolder, ProjectStorage},
+    admin::responses::{ExpiryForecast, ListedHolder, ProjectStorage},
     connector::monitor::holders::HolderKind,
     model::text::count,
 };
@@ -51,8 +51,8 @@ fn last_use(is_in_use: bool, time: Option<&str>) -> Option<String> {
     if is_in_use { Some("in use".into()) } else { time.map(|time| format!("last used at {time}")) }
 }
 
-pub(super) fn expiry(expiry: Option<&Expiry>) -> Vec<String> {
-    let Some(Expiry { after_seconds, prefix, restart_time, omitted, subscriptions }) = expiry else {
+pub(super) fn expiry(expiry: Option<&ExpiryForecast>) -> Vec<String> {
+    let Some(ExpiryForecast { after_seconds, prefix, restart_time, omitted, subscriptions }) = expiry else {
         return vec!["Expiry: no labels are in effect".into()];
     };
 
@@ -81,14 +81,19 @@ pub(super) fn expiry(expiry: Option<&Expiry>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::admin::responses::{ExpiringSubscription, Expiry};
+    use crate::admin::responses::{ExpiringSubscription, ExpiryForecast};
 
     #[test]
     fn a_subscription_without_a_known_use_or_deadline_has_a_state() {
         let unknown =
             ExpiringSubscription { subscription: "pod-1".into(), in_use: false, last_use_time: None, expire_time: None };
-        let expiry =
-            Expiry { after_seconds: 60, prefix: "pod-".into(), restart_time: None, omitted: 0, subscriptions: vec![unknown] };
+        let expiry = ExpiryForecast {
+            after_seconds: 60,
+            prefix: "pod-".into(),
+            restart_time: None,
+            omitted: 0,
+            subscriptions: vec![unknown],
+        };
         assert_eq!(super::expiry(Some(&expiry))[1], "  pod-1: last use unknown");
     }
 }
