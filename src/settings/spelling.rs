@@ -59,7 +59,6 @@ mod tests {
             ("OTLP_TRACES", "OFF", "off"),
             ("LOG", "false", "off"),
             ("ORDERED_REDELIVERY", "All", "all"),
-            ("AUTH_ADMINS", "User:Ann@shop.example", "user:Ann@shop.example"),
             ("STREAM_CLOSE_SECONDS", "10m", "600"),
             ("NODE_ID", "Yes", "Yes"),
             ("BROKER_URL", "Embedded:~/Data", "embedded:/home/app/Data"),
@@ -70,6 +69,14 @@ mod tests {
         let broker = from_environment("BROKER_URL", "REDIS://:PassWord@h").unwrap().config.broker.address;
         assert!(broker == BrokerAddress::Redis("redis://:PassWord@h".into()));
         assert_eq!(from_environment("DURABILITY", "").unwrap().config.broker.durability, None);
+    }
+
+    #[test]
+    fn only_the_kind_of_a_member_ignores_case() {
+        let key = KEYS.iter().find(|key| key.name == "AUTH_ADMINS").unwrap();
+        let mut config = crate::settings::Config::default();
+        assert!((key.set)(&mut config, "User:Ann@shop.example"));
+        assert_eq!((key.get)(&config), "user:Ann@shop.example");
     }
 
     #[test]

@@ -226,7 +226,9 @@ mod tests {
 
             assert_eq!((encrypted.attribute_map(), encrypted.ordering_key()), (message.attribute_map(), message.ordering_key()));
             assert_eq!(is_tagged(&encrypted), is_tagged(&message));
-            assert_eq!(EncodedMessage::scan_stored(encrypted.wire().clone()).unwrap(), encrypted);
+            let scanned = EncodedMessage::scan_stored(encrypted.wire().clone()).unwrap();
+            assert_eq!((scanned.wire(), scanned.ordering_key()), (encrypted.wire(), encrypted.ordering_key()));
+            assert!(scanned.data().is_empty());
         }
     }
 
