@@ -145,7 +145,7 @@ fn a_second_run_renews_the_certificate_and_changes_nothing_else() {
         assert_eq!(contents(directory.path())[copy], before["tls.crt"]);
     }
 
-    fails_without_a_change(directory.path(), "host --expires-in 90d", 2, "only to the keys of --app and --team");
+    fails_without_a_change(directory.path(), "host --expires-in 90d", 2, "only to the keys of --app, --team and --add-admin");
     fails_without_a_change(directory.path(), "host --name other.example", 2, "another value of --name");
     fails_without_a_change(directory.path(), "kubernetes", 2, "created by `landline init host`");
 
