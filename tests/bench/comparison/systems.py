@@ -83,7 +83,7 @@ class Systems(contextlib.ExitStack):
         self.redis: Redis | None = None
 
     @contextlib.contextmanager
-    def start(self, name: str, tls: bool = False, **settings: str) -> Iterator[Target]:
+    def start(self, name: str, tls: bool = False, binary: pathlib.Path = BINARY, **settings: str) -> Iterator[Target]:
         with contextlib.ExitStack() as stack:
             directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
             broker_pid = None
@@ -94,7 +94,7 @@ class Systems(contextlib.ExitStack):
             else:
                 url, broker_pid = self.broker(name, directory, stack)
                 settings |= {"DURABILITY": "none"} if name == NO_SYNC else {}
-                server = landline(url, settings | (secure(directory) if tls else {}))
+                server = landline(url, settings | (secure(directory) if tls else {}), binary=binary)
             stack.callback(server.kill)
             target = Target(server, directory, broker_pid, tls=tls, nats=name in (NATS, NATS_SYNC))
             if name in (NO_SYNC, DISTANT_REDIS, *BROKERS):

@@ -2,6 +2,7 @@ package main
 
 import (
 	"encoding/binary"
+	"sync"
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -31,4 +32,18 @@ func consume(consumer jetstream.Consumer) <-chan []int64 {
 		}
 	}, jetstream.PullMaxMessages(outstanding)))
 	return done
+}
+
+// fetchSingly has four workers. Each fetches one message at a time, and waits until its ack is confirmed.
+func fetchSingly(stream string) {
+	var workers sync.WaitGroup
+	for range 4 {
+		consumer := must(connect().Consumer(ctx, stream, name))
+		workers.Go(func() {
+			for run.received.Add(1) <= run.total.Load() {
+				check(must(consumer.Next()).DoubleAck(ctx))
+			}
+		})
+	}
+	workers.Wait()
 }

@@ -52,7 +52,7 @@ func main() {
 	flag.Parse()
 	publish := modes[*mode]
 	if publish == nil || *endpoint == "" || flag.NArg() != 1 {
-		log.Fatal("usage: nats-bench --endpoint=URL [FLAGS] publish|drain|end-to-end|latency")
+		log.Fatal("usage: nats-bench --endpoint=URL [FLAGS] publish|drain|fetch|end-to-end|latency")
 	}
 	js := connect()
 	subscriber := js
@@ -81,6 +81,10 @@ func main() {
 		publish(pool{js})
 		start = time.Now()
 		<-consume(consumer)
+	case "fetch":
+		publish(pool{js})
+		start = time.Now()
+		fetchSingly(config.Name)
 	case "latency":
 		publish = publishSteadily
 		fallthrough
