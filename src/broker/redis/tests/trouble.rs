@@ -33,7 +33,7 @@ async fn calls_fail_while_a_server_is_unreachable_and_succeed_when_it_is_back() 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_publish_that_a_crash_cut_short_does_not_displace_a_later_one() {
-    let mut server = Server::start(&["--appendonly", "yes"]);
+    let mut server = Server::start(&["--appendonly", "yes", "--appendfsync", "always"]);
     let mut rig = Rig::on(&server.url(0), None).await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["cut short"]).await;
