@@ -1,7 +1,8 @@
 //! The REST surface: one transcoder for every method, driven by the `google.api.http` options of the descriptors.
 //!
 //! A JSON request becomes the protobuf request that a gRPC client would send, and goes to the same gRPC services within the
-//! process; the answer becomes JSON. Validators, interceptors and errors are thereby shared, and no method has code here.
+//! process; the answer becomes JSON. Validators, interceptors and errors are thereby shared. Only the response to a Pull has
+//! code of its own, for speed.
 //!
 //! There are no CORS headers here: the server adds them where it is told to.
 
@@ -9,6 +10,7 @@ mod body;
 mod call;
 mod error;
 mod json;
+mod pulled;
 mod query;
 mod routes;
 mod selection;
@@ -254,6 +256,10 @@ fn write_response(output: MessageDescriptor, answer: Bytes, format: Format, sele
         tracing::error!("cannot convert a response to JSON: {text}");
         Status::internal("The response could not be read.")
     };
+    if output.full_name() == pulled::TYPE_NAME && selection.is_everything() {
+        return pulled::to_json(answer, format).map_err(|error| fault(error.to_string()));
+    }
+
     let message = DynamicMessage::decode(output, answer).map_err(|error| fault(error.to_string()))?;
     let options = SerializeOptions::new().use_enum_numbers(format.enum_numbers);
     let message = Serialized { message, options };
