@@ -4,7 +4,11 @@
 //! and processor time are bounded, so whatever it does ends with an error for its message. Source: the section on
 //! user-defined functions of the public documentation.
 
-use std::{cell::Cell, rc::Rc, time::Duration};
+use std::{
+    cell::Cell,
+    rc::Rc,
+    time::{Duration, Instant},
+};
 
 use rquickjs::{
     CatchResultExt, CaughtError, Coerced, Context, Ctx, Exception, Function, Object, Persistent, Runtime, Value,
@@ -20,6 +24,8 @@ mod tests;
 
 /// Processor time of one function for one message. Time of the thread, so that a busy machine fails nobody's messages.
 pub const MAX_TIME: Duration = Duration::from_millis(500);
+/// Reading that clock is a system call, which takes a seventh of a short function's time. A reading is therefore used for this long.
+const CLOCK_PRECISION: Duration = Duration::from_millis(1);
 /// Memory of one interpreter: a message of 10 MB parsed from JSON and written again has room, and all threads together stay
 /// within a small server.
 const MAX_MEMORY: usize = 128 * 1024 * 1024;
@@ -82,12 +88,20 @@ struct Limit {
     /// Processor time of the thread.
     end: Cell<Duration>,
     passed: Cell<bool>,
+    /// The latest reading of that clock, and when it was made.
+    reading: Cell<Option<(Duration, Instant)>>,
 }
 
 impl Limit {
     fn start(&self) {
+        // The thread has run for no longer than the time that has passed, so the estimate can only favor the function.
+        let now = Instant::now();
+        let recent = self.reading.get().filter(|(_, at)| now - *at < CLOCK_PRECISION);
+        let (time, at) = recent.unwrap_or_else(|| (thread_time(), now));
+        self.reading.set(Some((time, at)));
+
         self.passed.set(false);
-        self.end.set(thread_time() + MAX_TIME);
+        self.end.set(time + (now - at) + MAX_TIME);
     }
 
     /// Nothing runs.
@@ -163,7 +177,8 @@ impl Instance {
     pub fn call(&mut self, message: &EncodedMessage, metadata: &Metadata) -> Result<Option<EncodedMessage>, TransformError> {
         self.fresh = false;
         self.limit.forget();
-        let data = String::from_utf8_lossy(message.data());
+        // The strict conversion is several times faster.
+        let data = str::from_utf8(message.data()).map_or_else(|_| String::from_utf8_lossy(message.data()), Into::into);
         self.context.with(|ctx| {
             let outcome = run(&ctx, &self.function, &self.limit, message, &data, metadata);
             match outcome.catch(&ctx) {
