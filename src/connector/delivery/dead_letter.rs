@@ -38,7 +38,9 @@ use crate::{
 };
 
 /// Dead letters per publish. The broker also limits their bytes.
-const BATCH: usize = 16;
+const BATCH: usize = 250;
+/// The same if each letter waits for a transform, which can be slow.
+const TRANSFORMED_BATCH: usize = 16;
 /// A dead letter is in memory as it was read, with its added attributes, and as the broker writes it.
 static FORWARDING: Profile = Profile::forwarding(Cost { copies: 3, per_message: 512 });
 /// Subscriptions whose statistics a scan reads at a time.
@@ -226,9 +228,11 @@ impl Delivery {
             return Ok(Forwarded::OverQuota);
         }
         let state = self.state(&entry.queue);
-        let account = state.memory.in_tier(if self.runs_transforms(&entry).await { Tier::Long } else { Tier::Short });
+        let (tier, most) =
+            if self.runs_transforms(&entry).await { (Tier::Long, TRANSFORMED_BATCH) } else { (Tier::Short, BATCH) };
+        let account = state.memory.in_tier(tier);
         let room = Room::new(permit.unwrap_or_else(|| account.permit()), FORWARDING.cost, MEMORY_WAIT);
-        let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, BATCH, HOLD, room).await {
+        let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, most, HOLD, room).await {
             Err(EngineError::Gone) => return Ok(Forwarded::Nothing),
             fetched => fetched?,
         };
