@@ -61,6 +61,29 @@ async fn a_schema_is_not_migrated_while_a_node_of_release_0_2_is_running() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
+async fn bodies_returns_each_chunk_that_has_a_position_once() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    rig.queue(1, |_| {}).await;
+    for size in [1, 1, 1, 5, 1, 1] {
+        rig.publish(&vec!["m"; size]).await;
+    }
+
+    for (positions, max_bytes, ends) in [
+        ("0,1,2,3,4,5,6,7,8,9", 1000, "1,2,3,8,9,10"),
+        ("0,2,4,6,9", 1000, "1,3,8,10"),
+        ("1,2,3,7,8", 1000, "2,3,8,9"),
+        ("9,10,11,20", 1000, "10"),
+        ("0,1,2,8", 1, "1"),
+        ("", 1000, ""),
+    ] {
+        let rows = format!("landline.topics, landline.bodies(id, '{{{positions}}}', {max_bytes})");
+        assert_eq!(server.sql(&format!("SELECT string_agg(end_pos::text, ',') FROM {rows}")), ends, "{positions}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
 async fn revision_10_drops_unused_objects_but_does_not_wait_for_a_dump() {
     for (concurrent, is_left) in [("", "f"), ("BEGIN; LOCK landline.old_nodes IN ACCESS SHARE MODE", "t")] {
         let server = Server::start("");
