@@ -29,7 +29,7 @@ requests! {
         exclusions: Vec<AppendedExclusion<'a>>,
         /// The sparse queues. An empty list stands for the one that an earlier call passed with this route.
         filtered: Option<Vec<i64>>,
-    } -> Appended, Plain,
+    } -> Appended, Prepared,
     format!("SELECT * FROM landline.append({APPEND_ARGUMENTS}, $filtered)");
 
     /// The same, unless the topic already has some of the keys.

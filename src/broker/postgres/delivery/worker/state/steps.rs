@@ -281,6 +281,9 @@ impl<H: Host> State<H> {
                 && (self.log_end.watched_topic.is_some() || self.activity.last_step.elapsed() < FRESHNESS))
                 .then(Vec::new);
         }
+        if self.serves_from_window(replica, calls) {
+            return Some(Vec::new());
+        }
         let streams = |call: &Call| matches!(call, Call::Lease(demand, _) if demand.is_streaming());
         let is_informed = self.log_end.watched_topic.is_some() && self.log_end.has_all_hints;
         // A step that relies on hints writes no checkpoint. Leases leave it to the next ack, which therefore must not use any.
@@ -289,6 +292,19 @@ impl<H: Host> State<H> {
             return None;
         }
         self.log_end.hints.between(replica.state.backlog.cursor(), self.log_end.known())
+    }
+
+    /// Whether the calls only settle, or lease messages that are already loaded. Then the step writes, which verifies the replica.
+    fn serves_from_window(&self, replica: &Replica, calls: &[Call]) -> bool {
+        let wanted = step::wanted_messages(calls);
+        let outstanding = replica.window.stats().outstanding_messages;
+        let is_served = |call: &Call| match call {
+            Call::Lease(demand, _) => outstanding + wanted <= demand.max_inflight,
+            call => matches!(call, Call::Settle(..)),
+        };
+
+        let is_current = self.activity.last_step.elapsed() < FRESHNESS && !self.contention.is_shared();
+        is_current && !replica.window.queue.config.ordered && replica.window.fresh() >= wanted && calls.iter().all(is_served)
     }
 
     /// The read that ordinary calls require. It takes the lock if another node is likely to write.
