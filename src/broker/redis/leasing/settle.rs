@@ -190,13 +190,18 @@ fn outcome_at(place: Place, results: &[GroupOutcome]) -> Outcome {
 
 /// Divides the positions of the changes into runs that can share a call. Several changes of one token keep their order.
 fn runs_of_same_terms(changes: &[DeadlineChange]) -> Vec<Vec<usize>> {
+    let terms_of = |change: &DeadlineChange| (change.deadline_ms, change.backoff, change.max_life_ms);
+    if changes.first().is_some_and(|first| changes.iter().all(|change| terms_of(change) == terms_of(first))) {
+        return vec![(0..changes.len()).collect()];
+    }
+
     let tokens: HashSet<LeaseToken> = changes.iter().map(|change| change.token).collect();
     let must_keep_order = tokens.len() < changes.len();
 
     let mut runs: Vec<Vec<usize>> = Vec::new();
     let mut open_runs = HashMap::new();
     for (at, change) in changes.iter().enumerate() {
-        let terms = (change.deadline_ms, change.backoff, change.max_life_ms);
+        let terms = terms_of(change);
         if must_keep_order {
             open_runs.retain(|open, _| *open == terms);
         }

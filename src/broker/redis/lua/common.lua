@@ -2,6 +2,7 @@
 
 local byte = string.byte
 local floor = math.floor
+local format = string.format
 local max = math.max
 local min = math.min
 
@@ -33,8 +34,8 @@ for value = 0, 255 do HEX[value] = string.format('%02x', value) end
 -- A call can set `undo` to a function that runs if the call raises an error.
 local on_error = {}
 
-local function unsupported(key, format)
-    return redis.error_reply('LLFORMAT ' .. key .. ' ' .. format)
+local function unsupported(key, found)
+    return redis.error_reply('LLFORMAT ' .. key .. ' ' .. found)
 end
 
 local function bulk(command, key, list)
@@ -57,7 +58,7 @@ end
 -- Every number must pass through this on its way into a command, which tests/instrument.lua enforces. Redis 7.2.4 would write
 -- 100000000 as 1e+8, and Lua's own conversion does the same from 10^14.
 local function text_of(number)
-    return string.format('%d', number)
+    return format('%d', number)
 end
 
 -- The time. `set` is 0, or a test's own time.

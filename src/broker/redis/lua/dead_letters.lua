@@ -17,6 +17,7 @@ local forget_retry = require('queue').forget_retry
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
 local live_retry = require('queue').live_retry
+local load_places = require('queue').load_places
 local make_ready = require('queue').make_ready
 local remember = require('settle').remember
 local advance = require('time').advance
@@ -55,6 +56,7 @@ functions.landline_take_dead = on_queue({
         text_of(request.max_messages))
     local until_ms = q.now + request.hold_ms
     local bytes_left = request.max_bytes
+    load_places(q, places)
     for _, place in ipairs(places) do
         if bytes_left <= 0 then break end
         local c, index = struct.unpack(PLACE, place)

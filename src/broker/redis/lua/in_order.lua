@@ -22,6 +22,7 @@ local from_marks = require('sets').from_marks
 local has = require('sets').has
 local join = require('sets').join
 local pack_set = require('sets').pack_set
+local sequences_of = require('sets').sequences_of
 local split = require('sets').split
 local acknowledge = require('settle').acknowledge
 local chunks_of = require('settle').chunks_of
@@ -57,9 +58,8 @@ end
 
 -- Finds the candidates and the ignored acks among the late ones of a group. The others take effect in any case.
 local function sort_late(q, group, late, acks)
-    local c, chunk, sequences = group.c, group.chunk, {}
-    each(late, function(index) sequences[#sequences + 1] = c + index end)
-    load_retries(q, sequences)
+    local c, chunk = group.c, group.chunk
+    load_retries(q, sequences_of(c, late))
 
     local ignored = {}
     local candidates = subset(late, function(index)
@@ -130,19 +130,19 @@ local function first_in_line(q, k, acks)
     return INFINITE
 end
 
--- The key's first message that stays unacknowledged, if it could precede a candidate in the chunk `up_to`.
-local function first_unacked(q, k, up_to, acks)
+-- The key's first message that stays unacknowledged, if it could precede a candidate.
+local function first_unacked(q, k, acks)
+    if acks.heads[k] then return acks.heads[k] end
+
     local key, first = q.keys[k], INFINITE
     for at = 1, #key.out, 2 do
-        if key.out[at] > up_to or first < INFINITE then break end
+        if key.out[at] >= acks.last or first < INFINITE then break end
         first = first_outstanding(q, key.out[at], acks)[k] or INFINITE
     end
 
     -- Only after a gap can the line begin before an outstanding message.
-    if acks.in_line[k] or key.gap > 0 then
-        acks.heads[k] = acks.heads[k] or first_in_line(q, k, acks)
-        first = min(first, acks.heads[k])
-    end
+    if acks.in_line[k] or key.gap > 0 then first = min(first, first_in_line(q, k, acks)) end
+    acks.heads[k] = first
     return first
 end
 
@@ -150,7 +150,7 @@ end
 local function overtaking(q, group, acks)
     local c, first = group.c, {}
     for _, k in ipairs(keys_in(q, group.chunk, group.candidates)) do
-        local sequence = first_unacked(q, k, c, acks)
+        local sequence = first_unacked(q, k, acks)
         if sequence < c + group.candidates.hi then first[k] = sequence end
     end
     if not next(first) then return nil end

@@ -437,5 +437,6 @@ return {
     leave_line = leave_line,
     load_keys = load_keys,
     read_key = read_key,
+    read_missing_keys = read_missing_keys,
     to_line = to_line,
 }

@@ -14,6 +14,7 @@ local key_changed = require('ordering').key_changed
 local key_start = require('ordering').key_start
 local key_starts = require('ordering').key_starts
 local load_keys = require('ordering').load_keys
+local read_missing_keys = require('ordering').read_missing_keys
 local payloads = require('payloads')
 local OFFER_MS = require('queue').OFFER_MS
 local PLACE = require('queue').PLACE
@@ -22,6 +23,7 @@ local flush_lists = require('queue').flush_lists
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
 local live_retry = require('queue').live_retry
+local load_places = require('queue').load_places
 local load_retries = require('queue').load_retries
 local read_entry = require('queue').read_entry
 local has = require('sets').has
@@ -106,8 +108,7 @@ end
 local function pick_of(pick, c, chunk)
     local part = pick.parts[c]
     if not part then
-        part = { chunk = chunk, lo = 65535, hi = -1, count = 0, marks = nil, marked = false, retried = false, redelivered = '',
-            set = nil }
+        part = { chunk = chunk, lo = 65535, hi = -1, count = 0, marks = nil, marked = false, retried = false, failures = nil }
         pick.parts[c] = part
         pick.order[#pick.order + 1] = c
     end
@@ -161,8 +162,9 @@ local function give(q, pick, c, chunk, index)
         part = pick.parts[c]
         part.retried = true
         if retry.failures > 0 then
-            part.redelivered = part.redelivered .. struct.pack('<I2I2I2', index, min(retry.failures, 65535), min(retry.counted,
-                65535))
+            local list = part.failures or {}
+            list[#list + 1] = struct.pack('<I2I2I2', index, min(retry.failures, 65535), min(retry.counted, 65535))
+            part.failures = list
         end
     end
 end
@@ -212,23 +214,35 @@ local function lease_keys(q, pick, owner, total)
     elseif owner ~= ZERO and pick.fair then
         turn = max(turn, ceil((total - pick.count) / max(redis.call('LLEN', name), 1)))
     end
-    local served = {}
+    turn = min(turn, pick.max_per_line or INFINITE)
+
+    -- The list is read in parts that should suffice, and what was used of it is removed at the end.
+    local served, used, part, at, size = {}, 0, {}, 0, 0
     while count > 0 and pick.count < total and wants(pick) do
-        local k = redis.call('LPOP', name)
+        if at == size then
+            size = min(ceil(min(pick.left, total - pick.count) / turn) + 1, 100)
+            part, at = redis.call('LRANGE', name, text_of(used), text_of(used + size - 1)), 0
+            read_missing_keys(q, part)
+        end
+        local k = part[at + 1]
         if not k then break end
-        local key = get_key(q, k)
-        if key.offered == owner and is_line_in_grace(q, pick, k) then
+        used, at = used + 1, at + 1
+
+        local key = q.keys[k].offered == owner and get_key(q, k)
+        if key and is_line_in_grace(q, pick, k) then
             skip(pick, name, k)
-        elseif key.offered == owner and pick.max_per_line and key.served_to == pick then
+        elseif key and pick.max_per_line and key.served_to == pick then
             served[#served + 1] = k
-        elseif key.offered == owner then
+        elseif key then
             key.served_to = pick
             key.offered = NONE
             count = count - 1
-            lease_line(q, pick, k, min(turn, total - pick.count, pick.max_per_line or INFINITE))
+            lease_line(q, pick, k, min(turn, total - pick.count))
             key_changed(q, k, key)
         end
     end
+    if used > 0 then redis.call('LTRIM', name, text_of(used), '-1') end
+
     for _, k in ipairs(served) do
         local key = get_key(q, k)
         key.offered = NONE
@@ -246,20 +260,21 @@ local function lease_ready(q, pick, share)
             for at = #places, 1, -1 do redis.call('LPUSH', key_for.ready(q.key), places[at]) end
             if undo_earlier then undo_earlier() end
         end
+        local chunks, sequences = load_places(q, places)
         for at, place in ipairs(places) do
             if not wants(pick) then
                 -- The byte budget ended first: the rest goes back to where it was.
                 for rest = #places, at, -1 do redis.call('LPUSH', key_for.ready(q.key), places[rest]) end
                 return
             end
-            local c, index = struct.unpack(PLACE, place)
-            local retry = live_retry(q, c + index)
+            local c, seq = chunks[at], sequences[at]
+            local retry = live_retry(q, seq)
             local chunk = retry and retry.place == 'R' and get_chunk(q, c)
-            if chunk and is_in_grace(q, pick, c + index) then
+            if chunk and is_in_grace(q, pick, seq) then
                 skip(pick, key_for.ready(q.key), place)
             elseif chunk then
                 chunk.touched = true
-                give(q, pick, c, chunk, index)
+                give(q, pick, c, chunk, seq - c)
                 share = share - 1
             end
         end

@@ -323,17 +323,18 @@ local function read_retry(text)
     return { failures = failures, counted = counted, place = place, aux = aux, chunk = chunk, nacked = nacked }
 end
 
--- The name under which releases up to 0.4.0 stored a multiple of 10^8 on Redis 7.2.4, such as 1.2e+9; nil for other numbers.
+local ROUND = 100000000
+
+-- The name under which releases up to 0.4.0 stored a multiple of ROUND on Redis 7.2.4, such as 1.2e+9.
 local function exponent_name(seq)
-    if seq % 100000000 ~= 0 then return nil end
     return (string.gsub(string.format('%.15e', seq), '%.?0*e%+0?', 'e+'))
 end
 
 local function get_stored_retries(q, seqs, from, last)
     local texts = get_numbered(key_for.retries(q.key), seqs, from, last)
     for at = 1, #texts do
-        local name = not texts[at] and exponent_name(seqs[from + at - 1])
-        if name then texts[at] = redis.call('HGET', key_for.retries(q.key), name) end
+        local seq = seqs[from + at - 1]
+        if seq % ROUND == 0 and not texts[at] then texts[at] = redis.call('HGET', key_for.retries(q.key), exponent_name(seq)) end
     end
     return texts
 end
@@ -350,24 +351,37 @@ end
 
 -- Reads what is known of several messages in one go.
 local function load_retries(q, list)
-    local missing = {}
-    for _, seq in ipairs(list) do
-        if q.retries[seq] == nil then missing[#missing + 1] = seq end
+    local retries, missing, count = q.retries, {}, 0
+    for at = 1, #list do
+        if retries[list[at]] == nil then
+            count = count + 1
+            missing[count] = list[at]
+        end
     end
     -- Mostly there is nothing to read.
-    if #missing > 1 and redis.call('EXISTS', key_for.retries(q.key)) == 0 then
-        for at = 1, #missing do q.retries[missing[at]] = false end
+    if count > 1 and redis.call('EXISTS', key_for.retries(q.key)) == 0 then
+        for at = 1, count do retries[missing[at]] = false end
         return
     end
-    for from = 1, #missing, 1000 do
-        local last = min(from + 999, #missing)
-        local texts = get_stored_retries(q, missing, from, last)
-        for at, text in ipairs(texts) do q.retries[missing[from + at - 1]] = text and read_retry(text) end
+    for from = 1, count, 1000 do
+        local texts = get_stored_retries(q, missing, from, min(from + 999, count))
+        for at = 1, #texts do retries[missing[from + at - 1]] = texts[at] and read_retry(texts[at]) end
     end
 end
 
+-- The same for a list of packed places. Returns their chunks and their sequences.
+local function load_places(q, places)
+    local chunks, sequences = {}, {}
+    for at = 1, #places do
+        local c, index = struct.unpack(PLACE, places[at])
+        chunks[at], sequences[at] = c, c + index
+    end
+    load_retries(q, sequences)
+    return chunks, sequences
+end
+
 local function need_retry(q, c, index)
-    local retry = get_retry(q, c + index)
+    local retry = q.retries[c + index] or get_retry(q, c + index)
     if not retry then
         retry = { failures = 0, counted = 0, place = 'L', aux = 0, chunk = c, nacked = 0 }
         q.retries[c + index] = retry
@@ -381,7 +395,7 @@ local function forget_retry(q, seq)
 end
 
 local function live_retry(q, seq)
-    local retry = get_retry(q, seq)
+    local retry = q.retries[seq] or get_retry(q, seq)
     if retry and retry.gone then return nil end
     return retry
 end
@@ -503,16 +517,19 @@ end
 
 local function flush_retries(q)
     if not next(q.retries) then return end
-    local put, gone = {}, {}
+    local put, gone, size = {}, {}, 0
     for seq, retry in pairs(q.retries) do
         if retry and retry.dirty then
-            gone[#gone + 1] = exponent_name(seq)
+            if seq % ROUND == 0 then gone[#gone + 1] = exponent_name(seq) end
             if retry.gone then
                 gone[#gone + 1] = text_of(seq)
             else
-                put[#put + 1] = text_of(seq)
-                put[#put + 1] = struct.pack(RETRY, min(retry.failures, 65535), min(retry.counted, 65535), retry.place, retry.aux,
-                    retry.chunk, retry.nacked)
+                -- Not `min`, because a call costs more than the rest of this loop.
+                local failures, counted = retry.failures, retry.counted
+                put[size + 1] = text_of(seq)
+                put[size + 2] = struct.pack(RETRY, failures < 65535 and failures or 65535, counted < 65535 and counted or 65535,
+                    retry.place, retry.aux, retry.chunk, retry.nacked)
+                size = size + 2
             end
         end
     end
@@ -554,6 +571,7 @@ return {
     key_of = key_of,
     live_retry = live_retry,
     load_chunks = load_chunks,
+    load_places = load_places,
     load_retries = load_retries,
     make_ready = make_ready,
     need_retry = need_retry,

@@ -1,6 +1,7 @@
 -- Sets of messages.
 -- A set of a chunk's messages: from index `lo` to `hi`, all of them, or those with a bit in the string `bm` (from index 0).
 
+local band = bit.band
 local byte = string.byte
 local char = string.char
 local concat = table.concat
@@ -18,13 +19,12 @@ for value = 1, 255 do
     HIGH[value] = (HIGH[half] or -1) + 1
 end
 
-local function set_byte(set, at)
-    if set.bm then return byte(set.bm, at + 1) or 0 end
+local function range_byte(set, at)
     local first, last = at * 8, at * 8 + 7
     if last < set.lo or first > set.hi then return 0 end
     local mask = 255
-    if first < set.lo then mask = bit.band(bit.lshift(mask, set.lo - first), 255) end
-    if last > set.hi then mask = bit.band(mask, bit.rshift(255, last - set.hi)) end
+    if first < set.lo then mask = band(bit.lshift(mask, set.lo - first), 255) end
+    if last > set.hi then mask = band(mask, bit.rshift(255, last - set.hi)) end
     return mask
 end
 
@@ -62,12 +62,16 @@ local function split(a, b)
     local both, rest = {}, {}
     local first, last = floor(a.lo / 8), floor(a.hi / 8)
     for at = first, last do
-        local x, y = set_byte(a, at), set_byte(b, at)
-        local z = bit.band(x, y)
+        local x = a.bm and (byte(a.bm, at + 1) or 0) or range_byte(a, at)
+        local z = x > 0 and band(x, b.bm and (byte(b.bm, at + 1) or 0) or range_byte(b, at)) or 0
         both[at] = z
         rest[at] = x - z
     end
     return from_bytes(both, first, last), from_bytes(rest, first, last)
+end
+
+local function set_byte(set, at)
+    return set.bm and (byte(set.bm, at + 1) or 0) or range_byte(set, at)
 end
 
 local function join(a, b)
@@ -98,6 +102,16 @@ local function each(set, visit)
             value = value - 2 ^ low
         end
     end
+end
+
+-- Lists the sequences of a set of the chunk `c`.
+local function sequences_of(c, set)
+    local list, size = {}, 0
+    each(set, function(index)
+        size = size + 1
+        list[size] = c + index
+    end)
+    return list
 end
 
 local function has(set, index)
@@ -139,6 +153,7 @@ return {
     has = has,
     join = join,
     pack_set = pack_set,
+    sequences_of = sequences_of,
     set_of = set_of,
     size_of = size_of,
     split = split,

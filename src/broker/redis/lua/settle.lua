@@ -310,13 +310,7 @@ local function nack_group(q, text, request)
         end_lease(q, c, lease, part)
         parts[#parts + 1] = part
     end)
-    for _, part in ipairs(parts) do
-        each(part, function(index)
-            fail(q, chunk, c, index, q.now, request.min_backoff_ms or -1)
-            local retry = need_retry(q, c, index)
-            retry.nacked = max(retry.nacked, number)
-        end)
-    end
+    for _, part in ipairs(parts) do fail(q, chunk, c, part, q.now, request.min_backoff_ms or -1, number) end
     if not rest or not (q.once or q.ordered) then return 'D' end
     -- A nack may be repeated before the next delivery: its answer was lost, or told of a failure after it had been carried out.
     local invalid = {}

@@ -121,9 +121,10 @@ local function encode_share(q, pick, only, body)
         local alone = only and (part.ends or part.count == chunk.n)
         local given = (alone or part.runs) and at <= INLINE_CHUNKS and size <= room and add_payload(q, part, values, body)
         if given then room = room - size end
+        local failures = part.failures and concat(part.failures) or ''
         answer[at + 1] = struct.pack('<I8c8I2I8I8I1I4I4I2', c, chunk.payload, chunk.n, chunk.ms, chunk.id,
             chunk.flags + (given and GIVEN or 0) + (given and part.runs and PICKED or 0), part.from or 0, part.to or 0,
-            #part.redelivered) .. pack_set(part.set) .. part.redelivered
+            #failures) .. pack_set(part.set) .. failures
     end
     local count = #pick.order
     for at = 1, #values do answer[count + 1 + at] = values[at] end

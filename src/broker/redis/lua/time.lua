@@ -29,6 +29,8 @@ local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
 local live_retry = require('queue').live_retry
 local load_chunks = require('queue').load_chunks
+local load_places = require('queue').load_places
+local load_retries = require('queue').load_retries
 local make_ready = require('queue').make_ready
 local need_retry = require('queue').need_retry
 local put_mask = require('queue').put_mask
@@ -38,6 +40,7 @@ local continue_scan = require('scans').continue_scan
 local each = require('sets').each
 local join = require('sets').join
 local pack_set = require('sets').pack_set
+local sequences_of = require('sets').sequences_of
 local size_of = require('sets').size_of
 local split = require('sets').split
 local unpack_set = require('sets').unpack_set
@@ -52,31 +55,50 @@ local function backoff(q, failures)
     return min(max(base * 2 ^ doublings, q.retry_min), q.retry_max)
 end
 
--- One delivery failed at `at`; the message is out of its lease already. Its backoff is at least so long; -1 leaves it out.
-local function fail(q, chunk, c, index, at, least)
-    local retry = need_retry(q, c, index)
-    retry.failures = retry.failures + 1
-    local key = key_of(q, chunk, index)
-    if q.max_attempts > 0 then
-        retry.counted = retry.counted + 1
-        if retry.counted >= q.max_attempts then
-            retry.place = 'X'
-            redis.call('ZADD', key_for.dead_letters(q.key), '0', struct.pack(PLACE, c, index))
-            q.dead = true
-            if key then key_settled(q, key, c) end
-            return
+-- Adds a message to the arguments of a ZADD.
+local function add_member(list, score, c, index)
+    local size = #list
+    list[size + 1], list[size + 2] = score, struct.pack(PLACE, c, index)
+end
+
+-- The deliveries of a set failed at `at`, and are out of their lease already. Their backoff is at least so long; -1 leaves it out.
+-- `nacked` is the lease's number, or 0 if it expired.
+local function fail(q, chunk, c, set, at, least, nacked)
+    local sequences = sequences_of(c, set)
+    load_retries(q, sequences)
+
+    local dead, delayed = {}, {}
+    -- Most messages of a set have the same backoff.
+    local failures, wait, score
+    for i = 1, #sequences do
+        local index = sequences[i] - c
+        local retry, key = need_retry(q, c, index), key_of(q, chunk, index)
+        retry.failures = retry.failures + 1
+        if q.max_attempts > 0 then retry.counted = retry.counted + 1 end
+        if retry.failures ~= failures then
+            failures = retry.failures
+            wait = least < 0 and 0 or max(backoff(q, failures), least)
+            score = text_of(at + wait)
         end
+
+        if q.max_attempts > 0 and retry.counted >= q.max_attempts then
+            retry.place, q.dead = 'X', true
+            add_member(dead, '0', c, index)
+            if key then key_settled(q, key, c) end
+        elseif key then
+            bring_back(q, c, index, key, at, at + wait)
+        elseif wait == 0 then
+            make_ready(q, c, index, false)
+        else
+            retry.place, retry.aux = 'D', at + wait
+            add_member(delayed, score, c, index)
+            by(q, at + wait)
+        end
+        if nacked > retry.nacked then retry.nacked = nacked end
     end
-    local wait = least < 0 and 0 or max(backoff(q, retry.failures), least)
-    if key then
-        bring_back(q, c, index, key, at, at + wait)
-    elseif wait == 0 then
-        make_ready(q, c, index, false)
-    else
-        retry.place, retry.aux = 'D', at + wait
-        redis.call('ZADD', key_for.delayed(q.key), text_of(at + wait), struct.pack(PLACE, c, index))
-        by(q, at + wait)
-    end
+
+    bulk('ZADD', key_for.dead_letters(q.key), dead)
+    bulk('ZADD', key_for.delayed(q.key), delayed)
 end
 
 -- Makes a message wait for its next delivery without delay and without counting the last one. What follows it in its key
@@ -253,7 +275,7 @@ local function expire_leases(q, left, limit)
                     q.expired = q.expired + size_of(lease.set)
                 end
                 for _, lease in ipairs(over) do
-                    each(lease.set, function(index) fail(q, chunk, c, index, lease.deadline, 0) end)
+                    fail(q, chunk, c, lease.set, lease.deadline, 0, 0)
                     left = left - size_of(lease.set)
                 end
             end
@@ -288,6 +310,8 @@ local function end_backoffs(q)
     for _, name in ipairs({ key_for.delayed(q.key), key_for.woken(q.key) }) do
         local limit = name == key_for.delayed(q.key) and text_of(q.now) or '+inf'
         local due = redis.call('ZRANGEBYSCORE', name, '-inf', limit, 'LIMIT', '0', text_of(DUE_PER_CALL))
+        load_places(q, due)
+
         local lasting = {}
         for _, place in ipairs(due) do
             local c, index = struct.unpack(PLACE, place)
