@@ -337,6 +337,7 @@ pub fn lease_request(queue: &QueueRef, session: &Arc<Session>, max_messages: usi
         mode: LeaseMode::Polling,
         shared_window: None,
         max_per_line: None,
+        one_per_key: false,
         grace: Arc::default(),
     }
 }

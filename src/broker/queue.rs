@@ -180,14 +180,18 @@ pub struct Budget<'a> {
     pub deadline_ms: u64,
     pub fair_share: Option<FairShare>,
     pub max_per_line: Option<usize>,
+    pub one_per_key: bool,
     pub grace: &'a Grace,
     /// The lowest number that the lease may get.
     pub min_lease: u64,
 }
 
 impl<'a> Budget<'a> {
-    /// The limits of a request, reduced to a `share` of the available messages.
-    pub fn new(request: &'a Demand, share: u64) -> Self {
+    /// The limits of a request from one of several `consumers`, reduced to its share of what is [available](Queue::available).
+    pub fn new(request: &'a Demand, available: u64, consumers: usize) -> Self {
+        // One entry among the free keys may stand for many messages, and the keys that a session holds are not counted. A share
+        // would therefore only split its batch, unless there are several consumers and several entries to divide.
+        let share = if consumers > 1 && available > 1 { available.div_ceil(consumers as u64) } else { u64::MAX };
         Self {
             session: request.session.id,
             max_messages: share.min(request.max_messages as u64) as usize,
@@ -195,7 +199,8 @@ impl<'a> Budget<'a> {
             max_inflight: request.max_inflight,
             deadline_ms: request.deadline_ms,
             fair_share: request.fair_share(),
-            max_per_line: request.max_per_line,
+            max_per_line: request.one_per_key.then_some(1).or(request.max_per_line),
+            one_per_key: request.one_per_key,
             grace: &request.grace,
             min_lease: 0,
         }

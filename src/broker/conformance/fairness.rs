@@ -16,6 +16,8 @@ macro_rules! tests {
             a_stalled_key_takes_most_of_the_window_and_leaves_room_for_others,
             a_new_key_is_served_although_more_hot_keys_wait_than_the_window_holds,
             one_pull_finds_a_free_key_behind_the_backlog_of_a_held_one,
+            waiting_consumers_do_not_split_the_batch_of_one_key,
+            a_lease_can_take_one_message_of_each_key,
         );
     };
 }
@@ -145,4 +147,50 @@ pub async fn one_pull_finds_a_free_key_behind_the_backlog_of_a_held_one(rigs: Ri
     rig.publish_keyed(&[("free", "b")]).await;
     assert_eq!(rig.texts(&queue, 1).await, ["held"]);
     assert_eq!(rig.texts(&queue, 100).await, ["free"]);
+}
+
+pub async fn waiting_consumers_do_not_split_the_batch_of_one_key(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    rig.publish_keyed(&[("m", "key"); 300]).await;
+    let sessions = [(); 4].map(|()| rig.session(&queue));
+
+    for turn in 0..3 {
+        let leased = rig.lease(&queue, &sessions[turn], 100).await;
+        assert_eq!(leased.len(), 100, "turn {turn}");
+        for other in sessions.iter().filter(|other| other.id != sessions[turn].id) {
+            assert!(rig.lease(&queue, other, 100).await.is_empty());
+        }
+        rig.ack(&queue, &leased).await;
+    }
+}
+
+pub async fn a_lease_can_take_one_message_of_each_key(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("b1", "b"), ("none1", ""), ("b2", "b"), ("none2", "")]).await;
+    rig.publish_keyed(&[("c1", "c"), ("c2", "c")]).await;
+    rig.publish_keyed(&[("a3", "a")]).await;
+
+    let sessions = [(); 2].map(|()| rig.session(&queue));
+    let lease = async |session: usize, expected: &str| {
+        let demand = Demand { one_per_key: true, ..lease_request(&queue, &sessions[session], 100) };
+        let mut leased = rig.broker.leased(demand).await.unwrap();
+        leased.sort_by_key(text);
+        assert_eq!(leased.iter().map(text).collect::<Vec<_>>().join(" "), expected);
+        leased
+    };
+
+    let first = lease(0, "a1 b1 c1 none1 none2").await;
+    rig.ack(&queue, &first[..1]).await;
+    rig.modify(&queue, &first[1..2], 0).await;
+    let second = lease(1, "a2 b1").await;
+
+    rig.ack(&queue, &first[2..]).await;
+    rig.ack(&queue, &second).await;
+    rig.publish_keyed(&[("a4", "a"), ("c3", "c"), ("d1", "d"), ("d2", "d")]).await;
+    let third = lease(0, "a3 b2 c2 d1").await;
+
+    rig.ack(&queue, &third).await;
+    lease(0, "a4 c3 d2").await;
 }

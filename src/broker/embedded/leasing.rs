@@ -148,9 +148,7 @@ impl Shared {
         let waiting = state.waiting(id);
         let need = Need::Lease { session: session.id, max_messages: demand.max_messages };
         let (queue, log) = state.used(id, need, now_ms, &mut fx)?;
-        // Others wait too: leave them their share.
-        let share = if waiting == 0 { u64::MAX } else { queue.available(log).div_ceil(waiting as u64 + 1).max(1) };
-        let picked = queue.lease(log, Budget::new(demand, share), now_ms, &mut fx);
+        let picked = queue.lease(log, Budget::new(demand, queue.available(log), waiting + 1), now_ms, &mut fx);
         if picked.is_empty() && fx.stalled {
             self.finish(&mut state, &demand.queue, fx);
             return Ok(None);

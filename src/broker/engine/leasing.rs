@@ -35,6 +35,8 @@ pub(crate) struct Demand {
     pub shared_window: Option<u64>,
     /// Limits the messages that the call takes from those that wait for one ordering key.
     pub max_per_line: Option<usize>,
+    /// The call takes at most one message of each ordering key. It must not be combined with a shared window.
+    pub one_per_key: bool,
     /// Tells which redeliveries this consumer should leave to others for now.
     pub grace: Arc<Grace>,
 }

@@ -243,7 +243,7 @@ impl Pick<'_> {
     }
 
     pub(super) fn per_key(&self) -> usize {
-        self.budget.fair_share.map_or(usize::MAX, |fair| fair.per_key)
+        if self.budget.one_per_key { 1 } else { self.budget.fair_share.map_or(usize::MAX, |fair| fair.per_key) }
     }
 
     pub(super) fn wants(&self) -> bool {

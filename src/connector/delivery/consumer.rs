@@ -275,6 +275,7 @@ impl Consumer {
             mode: if self.mode == LeaseMode::Prefetching && may_defer() { LeaseMode::Streaming } else { self.mode },
             shared_window: self.shared_window,
             max_per_line: controls.delay.as_ref().and_then(|_| self.state.line_limit.get()),
+            one_per_key: self.is_ordered && self.recipient == Recipient::Endpoint,
             grace: self.grace.clone(),
         }
     }

@@ -237,7 +237,7 @@ async fn a_subscription_that_an_earlier_release_stored_at_its_limit_is_packed_at
     loop {
         let (queue, log) = state.at(1, Need::Lease { session: 1, max_messages: 100 }, now_ms, fx).unwrap();
         let sequences: Vec<u64> =
-            queue.lease(log, queue::Budget::new(&request, 100), now_ms, fx).iter().map(|p| p.token.sequence).collect();
+            queue.lease(log, queue::Budget::new(&request, 200, 2), now_ms, fx).iter().map(|p| p.token.sequence).collect();
         if sequences.is_empty() {
             break;
         }

@@ -226,12 +226,9 @@ impl<'a> Step<'a> {
     }
 
     async fn lease(&mut self, request: &Demand, consumers: usize) -> Result<Grant, EngineError> {
-        // One entry among the free keys may stand for many messages, and the keys that a session holds are not counted. A share
-        // would therefore only split its batch, unless there are several consumers and several entries to divide.
         let available = self.replica.available(self.log.head);
-        let share = if consumers > 1 && available > 1 { available.div_ceil(consumers as u64) } else { u64::MAX };
         // A rollback can happen between any two leases.
-        let budget = Budget { min_lease: lease_number_at(self.now_ms()), ..Budget::new(request, share) };
+        let budget = Budget { min_lease: lease_number_at(self.now_ms()), ..Budget::new(request, available, consumers) };
         let mut grant = Grant {
             selection: Selection { topic: self.log.topic.cast_unsigned(), messages: Vec::new(), bytes: 0 },
             session: budget.session,

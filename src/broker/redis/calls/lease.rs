@@ -52,6 +52,7 @@ record! {
         pub per_key: usize,
         pub unreserved: usize,
         pub max_per_line: Option<usize>,
+        pub one_per_key: bool,
         pub in_grace: InGrace,
     }
 }

@@ -162,6 +162,7 @@ impl Leasing {
             per_key: fair_share.as_ref().map_or(0, |share| share.per_key),
             unreserved: fair_share.as_ref().map_or(0, |share| share.unreserved),
             max_per_line: demand.max_per_line,
+            one_per_key: demand.one_per_key,
             in_grace: InGrace(queue.in_grace(demand)),
         }
     }

@@ -37,6 +37,7 @@ local function lease_for(q, demand, takers, work)
     pick.parked = work.parked
     pick.unreserved = demand.unreserved
     pick.max_per_line = demand.max_per_line
+    if demand.one_per_key then pick.per_key, pick.max_per_line = 1, 1 end
     pick.in_grace = demand.in_grace and read_in_grace(demand.in_grace)
     flush_lists(q)
 
@@ -83,6 +84,7 @@ functions.landline_lease = on_queue({
         'per_key:number',
         'unreserved:number',
         'max_per_line:number',
+        'one_per_key:boolean',
         'in_grace:optional',
     },
 }, function(q, request)

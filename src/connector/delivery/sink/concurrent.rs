@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::{OptionFuture, join_all};
+use futures::future::OptionFuture;
 use tokio::{
     sync::{Notify, Semaphore},
     task::JoinSet,
@@ -41,8 +41,6 @@ use crate::{
 
 /// Leasing stops while the verdicts of this many deliveries wait for the broker.
 const MAX_UNWRITTEN: usize = 2000;
-/// Concurrent lease calls of an ordered subscription. Remote brokers combine them into one.
-const MAX_ORDERED_LEASES: usize = 256;
 /// See [`Starts`].
 const STARTS_PER_TURN: usize = 16;
 /// The leases of a failed node count against a limit on outstanding messages until they end. Under such a limit they are therefore
@@ -85,7 +83,7 @@ impl Default for Starts {
 }
 
 /// Dropping this cancels the deliveries.
-pub(crate) struct InFlight(JoinSet<Option<Consumer>>);
+pub(crate) struct InFlight(JoinSet<Option<Arc<Consumer>>>);
 
 impl InFlight {
     pub async fn finish(mut self) {
@@ -109,12 +107,10 @@ struct Driver<S> {
     source: Source,
     shared: Arc<Shared<S>>,
     /// The last one leases next. An ordering key stays with the session that has one of its messages outstanding, so on an
-    /// ordered subscription each delivery keeps a consumer to itself until its verdicts are written.
+    /// ordered subscription the deliveries of a lease keep its consumer until all of their verdicts are written.
     idle: Vec<Consumer>,
-    tasks: JoinSet<Option<Consumer>>,
-    /// An estimate of how many ordering keys have a message ready.
-    ready_keys: usize,
-    /// The last lease probably left a backlog of unordered messages.
+    tasks: JoinSet<Option<Arc<Consumer>>>,
+    /// The last lease probably left a backlog.
     has_backlog: bool,
     /// The latest [`Limits::deliveries`].
     window: usize,
@@ -146,7 +142,6 @@ impl Delivery {
             shared,
             idle: Vec::new(),
             tasks: JoinSet::new(),
-            ready_keys: 0,
             has_backlog: false,
             window: 0,
             pace: Pace::new(Instant::now()),
@@ -188,9 +183,8 @@ impl<S: Sink> Driver<S> {
         }
     }
 
-    fn reap(&mut self, consumer: Option<Consumer>) {
-        if let Some(consumer) = consumer {
-            self.ready_keys += 1;
+    fn reap(&mut self, consumer: Option<Arc<Consumer>>) {
+        if let Some(consumer) = consumer.and_then(Arc::into_inner) {
             self.idle.insert(self.idle.len().saturating_sub(1), consumer);
         }
     }
@@ -244,105 +238,64 @@ impl<S: Sink> Driver<S> {
         }
     }
 
-    /// Leases with `count` consumers at once. Those that get nothing are idle again, and the last of them waits for messages.
-    /// Also returns whether to lease again at once.
-    async fn lease(&mut self, count: usize, wanted: Wanted) -> Result<(Vec<(Consumer, LeaseBatch)>, bool), ConnectorError> {
-        let delivery = &*self.source.delivery;
-        let entry = &*self.source.entry;
-        let calls = (0..count).map(|_| {
-            let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::of_node(&self.shared.state, S::PROFILE));
-            // Not `Prefetching`: another node takes over from a frozen one within seconds, and must find the messages.
-            consumer.mode = LeaseMode::Streaming;
-            consumer.recipient = Recipient::Endpoint;
-            async move {
-                let found = consumer.lease(delivery, entry, wanted).await;
-                (consumer, found)
-            }
-        });
-        let mut leased = Vec::new();
-        let mut empty = Vec::new();
-        let mut again = false;
-        let mut failure = None;
-        for (consumer, found) in join_all(calls).await {
-            match found {
-                Ok(Found::Messages(batch)) => {
-                    leased.push((consumer, batch));
-                    continue;
-                }
-                Ok(Found::Nothing) => {}
-                Ok(Found::Screened | Found::Changed) => again = true,
-                Ok(Found::Gone) => failure = Some(ConnectorError::not_found(&entry.subscription.name)),
-                Err(error) => {
-                    failure = Some(error);
-                    if entry.subscription.enable_message_ordering {
-                        // A new session cannot get the keys of messages that this one may have leased unawares.
-                        continue;
-                    }
-                }
-            }
-            empty.push(consumer);
-        }
-        // Only one consumer is listened to, so the broker must not wake the others.
-        empty.sort_by_key(Consumer::lacks_memory);
-        empty.iter_mut().rev().skip(1).for_each(Consumer::rest);
-        self.idle.append(&mut empty);
-        match failure {
-            Some(ConnectorError::NotFound(_)) => {
-                self.source.wait_while_gone().await;
-                Ok((leased, true))
-            }
-            Some(error) if leased.is_empty() => Err(error),
-            // The consumer that was to wait for messages may be among those that failed.
-            Some(_) => Ok((leased, true)),
-            None => Ok((leased, again)),
-        }
-    }
-
     /// Starts up to `capacity` deliveries. Returns whether to continue at once.
     async fn start(&mut self, capacity: usize, wanted: Wanted, mut turn: Turn) -> Result<bool, ConnectorError> {
-        let is_ordered = self.source.entry.subscription.enable_message_ordering;
-        let count = if is_ordered { std::mem::take(&mut self.ready_keys).clamp(1, capacity.min(MAX_ORDERED_LEASES)) } else { 1 };
-        let messages = if is_ordered { wanted.messages } else { wanted.messages * capacity.min(turn.max_deliveries()) };
-        let deadline_ms = if self.source.entry.controls.max_outstanding.is_some() { CAPPED_LEASE_MS } else { wanted.deadline_ms };
+        let entry = &*self.source.entry;
+        let is_ordered = entry.subscription.enable_message_ordering;
+        let messages = wanted.messages * capacity.min(turn.max_deliveries());
+        let deadline_ms = if entry.controls.max_outstanding.is_some() { CAPPED_LEASE_MS } else { wanted.deadline_ms };
 
-        self.has_backlog = false;
-        let (leased, again) = turn.await_broker(self.lease(count, Wanted { messages, deadline_ms, ..wanted })).await?;
-        let progressed = again || !leased.is_empty();
-        if leased.len() == count {
-            self.ready_keys += 2 * count;
-        }
-        let mut deliveries = Vec::new();
-        for (mut consumer, mut batch) in leased {
-            if is_ordered {
+        let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::of_node(&self.shared.state, S::PROFILE));
+        // Not `Prefetching`: another node takes over from a frozen one within seconds, and must find the messages.
+        consumer.mode = LeaseMode::Streaming;
+        consumer.recipient = Recipient::Endpoint;
+        let lease = consumer.lease(&self.source.delivery, entry, Wanted { messages, deadline_ms, ..wanted });
+        let found = turn.await_broker(lease).await;
+        self.has_backlog = matches!(found, Ok(Found::Messages(_))) && consumer.was_filled;
+
+        let mut holder = None;
+        match found {
+            Ok(Found::Messages(_)) if is_ordered => {
                 consumer.rest();
-                deliveries.push((batch, Some(consumer)));
-                continue;
+                holder = Some(Arc::new(consumer));
             }
-            self.has_backlog = consumer.was_filled;
-            self.idle.push(consumer);
-            let starts = (0..batch.messages.len()).step_by(wanted.messages);
-            deliveries.extend(starts.rev().map(|start| (batch.split_off(start), None)));
+            // A new session cannot get the keys of messages that this one may have leased unawares.
+            Err(_) if is_ordered => {}
+            _ => self.idle.push(consumer),
         }
-        self.shared.acks.expect(deliveries.len());
-        self.spawn_in_turns(deliveries).await;
-        Ok(progressed)
+
+        match found {
+            Ok(Found::Messages(mut batch)) => {
+                let starts = (0..batch.messages.len()).step_by(wanted.messages);
+                let deliveries: Vec<_> = starts.rev().map(|start| batch.split_off(start)).collect();
+                drop(batch);
+                self.shared.acks.expect(deliveries.len());
+                self.spawn_in_turns(deliveries, holder.as_ref()).await;
+                self.reap(holder);
+            }
+            Ok(Found::Nothing) => return Ok(false),
+            Ok(Found::Screened | Found::Changed) => {}
+            Ok(Found::Gone) | Err(ConnectorError::NotFound(_)) => self.source.wait_while_gone().await,
+            Err(error) => return Err(error),
+        }
+        Ok(true)
     }
 
     /// Begins with the last delivery.
-    async fn spawn_in_turns(&mut self, mut deliveries: Vec<(LeaseBatch, Option<Consumer>)>) {
+    async fn spawn_in_turns(&mut self, mut deliveries: Vec<LeaseBatch>, consumer: Option<&Arc<Consumer>>) {
         let delivery = self.source.delivery.clone();
         while !deliveries.is_empty() {
             let count = deliveries.len().min(STARTS_PER_TURN);
             let _turn = delivery.starts.0.acquire_many(count as u32).await;
-            for (batch, consumer) in deliveries.drain(deliveries.len() - count..).rev() {
-                self.spawn(batch, consumer);
+            for batch in deliveries.drain(deliveries.len() - count..).rev() {
+                self.spawn(batch, consumer.cloned());
             }
             tokio::task::yield_now().await;
             self.reap_ended();
         }
     }
 
-    fn spawn(&mut self, mut batch: LeaseBatch, consumer: Option<Consumer>) {
+    fn spawn(&mut self, mut batch: LeaseBatch, consumer: Option<Arc<Consumer>>) {
         let shared = self.shared.clone();
         let entry = self.source.entry.clone();
         shared.delivering.fetch_add(1, SeqCst);
