@@ -38,9 +38,9 @@ use crate::{
 };
 
 /// Dead letters per publish. The broker also limits their bytes.
-const BATCH: usize = 250;
-/// The same if each letter waits for a transform, which can be slow.
-const TRANSFORMED_BATCH: usize = 16;
+const BATCH: usize = 16;
+/// The same while nothing suggests a lack of time, memory or space: each batch takes three syncs.
+const LARGE_BATCH: usize = 250;
 /// A dead letter is in memory as it was read, with its added attributes, and as the broker writes it.
 static FORWARDING: Profile = Profile::forwarding(Cost { copies: 3, per_message: 512 });
 /// Subscriptions whose statistics a scan reads at a time.
@@ -117,9 +117,16 @@ impl Role for Forwarder {
         let mut stay_until = Instant::now();
         let mut backoff = RETRY_BACKOFF;
         let mut permit = None;
+        let mut most = LARGE_BATCH;
         while !stop.is_cancelled() {
             let began = Instant::now();
-            match delivery.forward_some(&name, permit.take()).await {
+            let forwarded = delivery.forward_some(&name, most, permit.take()).await;
+            // A nearly full broker can still take small batches, and each frees space for the next.
+            if matches!(forwarded, Err(_) | Ok(Forwarded::NoMemory(..))) {
+                most = BATCH;
+            }
+
+            match forwarded {
                 Ok(Forwarded::Done) => tokio::task::consume_budget().await,
                 Ok(Forwarded::Returned(why)) => warn(&why).await,
                 Ok(Forwarded::OverQuota) => {
@@ -176,7 +183,7 @@ impl Delivery {
             }
 
             let before = pending;
-            match self.forward_some(name, None).await {
+            match self.forward_some(name, BATCH, None).await {
                 Ok(Forwarded::Done | Forwarded::Returned(_)) => pending -= 1,
                 // A forwarder that found no space holds them too, so waiting for the end of its hold would not help.
                 Ok(Forwarded::Nothing) if progressed_at.elapsed() > FLUSH_STALL && self.lacks_space(&topic, &stats).await => {
@@ -222,14 +229,18 @@ impl Delivery {
     }
 
     /// `permit` is memory that the caller has already waited for.
-    async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, ConnectorError> {
+    async fn forward_some(
+        &self,
+        name: &SubscriptionName,
+        most: usize,
+        permit: Option<Permit>,
+    ) -> Result<Forwarded, ConnectorError> {
         let entry = self.resources.subscription(name).await?;
         if self.is_over_quota(&entry) {
             return Ok(Forwarded::OverQuota);
         }
         let state = self.state(&entry.queue);
-        let (tier, most) =
-            if self.runs_transforms(&entry).await { (Tier::Long, TRANSFORMED_BATCH) } else { (Tier::Short, BATCH) };
+        let (tier, most) = if self.runs_transforms(&entry).await { (Tier::Long, BATCH) } else { (Tier::Short, most) };
         let account = state.memory.in_tier(tier);
         let room = Room::new(permit.unwrap_or_else(|| account.permit()), FORWARDING.cost, MEMORY_WAIT);
         let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, most, HOLD, room).await {

@@ -30,8 +30,8 @@ use crate::{
 /// Changed records are read one by one, unless they are more than this number and more than this fraction of all records.
 const MAX_SINGLE_READS: usize = 100;
 const SINGLE_READS_DIVISOR: usize = 10;
-/// A thousand backlogs then take 16 round trips, so a sample stays within its interval even if the broker is far away.
-const CONCURRENT_READS: usize = 64;
+/// Each can take a connection to the broker from deliveries.
+const CONCURRENT_READS: usize = 4;
 
 pub struct TopicSummary {
     pub name: TopicName,
@@ -319,7 +319,7 @@ impl Inventory {
     /// Reads the backlogs of `items` from the broker and remembers them.
     pub async fn refresh(&self, items: &mut [Item]) -> Result<(), ConnectorError> {
         let bulk = self.read_in_bulk(items).await?;
-        self.finish_refresh(items, bulk).await
+        self.finish_refresh(items, bulk, CONCURRENT_READS).await
     }
 
     async fn read_in_bulk(&self, items: &[Item]) -> Result<BulkRead, ConnectorError> {
@@ -329,14 +329,14 @@ impl Inventory {
     }
 
     /// Reads the backlogs that `bulk` lacks, and remembers all of them.
-    async fn finish_refresh(&self, items: &mut [Item], mut bulk: BulkRead) -> Result<(), ConnectorError> {
+    async fn finish_refresh(&self, items: &mut [Item], mut bulk: BulkRead, concurrency: usize) -> Result<(), ConnectorError> {
         let read_at = Some(bulk.at);
         let inputs: Vec<_> =
             items.iter().map(|item| (bulk.stats.remove(&item.summary.queue.incarnation), item.summary.clone())).collect();
         let reads = stream::iter(inputs.into_iter().enumerate())
             .map(|(index, (known, summary))| async move { (index, self.read(known, summary).await) });
         // Unordered, because most results are known already and would take the places of real reads.
-        let mut results = reads.buffer_unordered(CONCURRENT_READS);
+        let mut results = reads.buffer_unordered(concurrency);
 
         let mut outcome = Ok(());
         while let Some((index, result)) = results.next().await {

@@ -23,6 +23,8 @@ const SWEEPS_PER_CYCLE: usize = 30;
 const MIN_SWEEP_READS: usize = 20;
 /// Unchanged backlogs that a scrape reads one by one. Up to this number, it shows other nodes' traffic before they report it.
 const MAX_SCRAPE_READS: usize = 1000;
+/// A scrape has a deadline.
+const SCRAPE_CONCURRENCY: usize = 64;
 /// Nodes report messages, not bytes.
 const ASSUMED_MESSAGE_BYTES: u64 = 1000;
 
@@ -145,7 +147,7 @@ impl Inventory {
         items.append(&mut idle);
 
         // A backlog that cannot be read has no statistics afterwards.
-        let _ = self.finish_refresh(&mut items[..due], bulk).await;
+        let _ = self.finish_refresh(&mut items[..due], bulk, SCRAPE_CONCURRENCY).await;
         items.sort_by(|a, b| a.summary.name.as_str().cmp(b.summary.name.as_str()));
         items
     }
