@@ -523,7 +523,7 @@ impl Engine for Embedded {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { name: "embedded", multiple_nodes: false }
+        Capabilities { name: "embedded", multiple_nodes: false, pipelines_calls: false }
     }
 
     fn guarantee(&self) -> super::Guarantee {

@@ -405,7 +405,7 @@ impl Engine for Postgres {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { name: "PostgreSQL", multiple_nodes: true }
+        Capabilities { name: "PostgreSQL", multiple_nodes: true, pipelines_calls: false }
     }
 
     fn guarantee(&self) -> Guarantee {

@@ -347,7 +347,7 @@ impl Engine for Redis {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { name: "Redis", multiple_nodes: true }
+        Capabilities { name: "Redis", multiple_nodes: true, pipelines_calls: true }
     }
 
     fn guarantee(&self) -> super::Guarantee {

@@ -68,7 +68,7 @@ def count_failures(stack: contextlib.ExitStack, broker: str, subscriptions: int,
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--brokers", nargs="+", choices=["redis", "postgres"], default=["redis", "postgres"])
+    parser.add_argument("--brokers", nargs="+", choices=["redis", "postgres"], default=["redis"])
     parser.add_argument("--subscriptions", type=int, default=1000)
     parser.add_argument("--queries", type=int, default=60, help="about one per second")
     options = parser.parse_args()

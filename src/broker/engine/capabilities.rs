@@ -10,6 +10,8 @@ pub struct Capabilities {
     /// Other nodes may use the same store. A record can then change before this node receives the event, push delivery must be
     /// divided among the nodes, and the engine itself stores that an idle stream is using a subscription.
     pub multiple_nodes: bool,
+    /// Concurrent calls share a connection and a round trip, instead of each taking a connection from a pool.
+    pub pipelines_calls: bool,
 }
 
 /// What may need an operator's attention. An engine leaves the conditions that it cannot have at their defaults.

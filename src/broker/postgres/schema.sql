@@ -393,8 +393,7 @@ BEGIN
 END $$;
 
 -- The chunks at some ascending positions, until their bodies reach `max_bytes`.
--- The chunks at some ascending positions, until their bodies reach `max_bytes`. One scan serves a run of consecutive positions,
--- because a backlog that was published one message at a time has a chunk for each.
+-- One scan serves a run of consecutive positions, because a backlog that was published one message at a time has a chunk for each.
 CREATE FUNCTION landline.bodies(t bigint, positions bigint[], max_bytes bigint)
 RETURNS TABLE (end_pos bigint, published_ms bigint, directory bytea, first_id bigint, body bytea) LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off SET plan_cache_mode = force_generic_plan

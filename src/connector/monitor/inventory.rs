@@ -32,6 +32,8 @@ const MAX_SINGLE_READS: usize = 100;
 const SINGLE_READS_DIVISOR: usize = 10;
 /// Each can take a connection to the broker from deliveries.
 const CONCURRENT_READS: usize = 4;
+/// The same if they take none, or if a scrape is waiting. A thousand backlogs then take 16 round trips.
+const MAX_CONCURRENT_READS: usize = 64;
 
 pub struct TopicSummary {
     pub name: TopicName,
@@ -319,7 +321,8 @@ impl Inventory {
     /// Reads the backlogs of `items` from the broker and remembers them.
     pub async fn refresh(&self, items: &mut [Item]) -> Result<(), ConnectorError> {
         let bulk = self.read_in_bulk(items).await?;
-        self.finish_refresh(items, bulk, CONCURRENT_READS).await
+        let concurrency = if self.broker.capabilities().pipelines_calls { MAX_CONCURRENT_READS } else { CONCURRENT_READS };
+        self.finish_refresh(items, bulk, concurrency).await
     }
 
     async fn read_in_bulk(&self, items: &[Item]) -> Result<BulkRead, ConnectorError> {

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{BulkRead, Inventory, Item};
+use super::{BulkRead, Inventory, Item, MAX_CONCURRENT_READS};
 use crate::connector::{
     ConnectorError,
     observer::traffic::{Counts, Flow},
@@ -23,8 +23,6 @@ const SWEEPS_PER_CYCLE: usize = 30;
 const MIN_SWEEP_READS: usize = 20;
 /// Unchanged backlogs that a scrape reads one by one. Up to this number, it shows other nodes' traffic before they report it.
 const MAX_SCRAPE_READS: usize = 1000;
-/// A scrape has a deadline.
-const SCRAPE_CONCURRENCY: usize = 64;
 /// Nodes report messages, not bytes.
 const ASSUMED_MESSAGE_BYTES: u64 = 1000;
 
@@ -147,7 +145,7 @@ impl Inventory {
         items.append(&mut idle);
 
         // A backlog that cannot be read has no statistics afterwards.
-        let _ = self.finish_refresh(&mut items[..due], bulk, SCRAPE_CONCURRENCY).await;
+        let _ = self.finish_refresh(&mut items[..due], bulk, MAX_CONCURRENT_READS).await;
         items.sort_by(|a, b| a.summary.name.as_str().cmp(b.summary.name.as_str()));
         items
     }
