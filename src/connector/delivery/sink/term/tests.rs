@@ -123,7 +123,7 @@ fn drive_serially(rig: &Rig, name: &SubscriptionName, destination: &Arc<Destinat
 async fn a_delivery_whose_lease_expires_before_its_turn_does_not_start() {
     let rig = Rig::new().await;
     let name = ordered_subscription(&rig).await;
-    publish(&rig, 3).await;
+    rig.publish_to("topic", ["a", "b", "c"].map(|key| EncodedMessage::encode(b"m", [], key)).into()).await;
     let starts = &rig.connector.delivery.starts.0;
     let turns = starts.acquire_many(starts.available_permits() as u32).await.unwrap();
 
