@@ -61,8 +61,8 @@ local function add_member(list, score, c, index)
     list[size + 1], list[size + 2] = score, struct.pack(PLACE, c, index)
 end
 
--- The deliveries of a set failed at `at`, and are out of their lease already. Their backoff is at least so long; -1 leaves it out.
--- `nacked` is the lease's number, or 0 if it expired.
+-- The deliveries of a set failed at `at`, and are out of their lease already. Their backoff is at least `least`; -1 leaves it
+-- out. `nacked` is the lease's number, or 0 if it expired.
 local function fail(q, chunk, c, set, at, least, nacked)
     local sequences = sequences_of(c, set)
     load_retries(q, sequences)

@@ -62,6 +62,7 @@ pub(crate) trait Sink: Send + Sync + 'static {
     fn limits(&self, entry: &SubscriptionEntry) -> Limits;
 
     /// Returns a verdict for each message. A message without one is released. The sink must write nothing once `term` has ended.
+    /// On an ordered subscription, no two messages in flight have the same key.
     fn deliver(
         &self,
         entry: &SubscriptionEntry,
