@@ -1,4 +1,4 @@
-//! For tests: an engine that counts the reads of another one.
+//! For tests: an engine that counts the reads of another one, and can reject writes.
 
 use std::{
     collections::HashMap,
@@ -35,12 +35,14 @@ pub(crate) struct Counting {
     pub snapshot_lists: AtomicUsize,
     /// The name of a record that cannot be changed.
     pub unavailable: OnceLock<String>,
+    /// An append of more messages finds the broker full.
+    pub max_append: OnceLock<usize>,
 }
 
 impl Counting {
     pub fn new(inner: Arc<dyn Engine>) -> Arc<Self> {
         let [records, stats, snapshot_lists] = [0; 3].map(AtomicUsize::new);
-        Arc::new(Self { inner, records, stats, snapshot_lists, unavailable: OnceLock::new() })
+        Arc::new(Self { inner, records, stats, snapshot_lists, unavailable: OnceLock::new(), max_append: OnceLock::new() })
     }
 
     fn count(&self, kind: Kind, listed: Vec<Record>) -> Vec<Record> {
@@ -93,6 +95,9 @@ impl Engine for Counting {
     }
 
     async fn append(&self, append: Append) -> Result<Appended, EngineError> {
+        if self.max_append.get().is_some_and(|max| append.messages.len() > *max) {
+            return Err(EngineError::Full("the batch does not fit".into()));
+        }
         self.inner.append(append).await
     }
 

@@ -2,9 +2,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::*;
 use crate::{
-    broker::conformance::Shorthand,
+    broker::{conformance::Shorthand, engine::counting::Counting},
     connector::{
-        SeekTo,
+        Connector, ConnectorConfig, NodeParts, SeekTo,
         delivery::pull::Delivered,
         draft::Span,
         rig::{Rig, eventually, ids, texts},
@@ -117,6 +117,37 @@ async fn many_dead_letters_are_forwarded_in_their_order() {
     }
     eventually(|| async { rig.backlog(&sub).await == 0 }).await;
     assert_eq!(rig.texts(&watch).await, names);
+}
+
+#[tokio::test]
+async fn a_nearly_full_broker_gets_the_dead_letters_in_small_batches() {
+    let rig = Rig::new().await;
+    let dead = rig.topic("dead").await;
+    let sub = rig.subscription("sub", |s| s.dead_letter_policy = policy(&dead)).await;
+    let watch = rig.subscription_on("watch", "dead", |_| {}).await;
+
+    rig.connector.supervisor.abort_all();
+    rig.publish(&["poison"; 3 * BATCH]).await;
+    for _ in 0..5 {
+        let delivered = rig.connector.pull(&sub, 1000, Duration::from_secs(20)).await.unwrap().messages;
+        rig.connector.modify_ack_deadline(&sub, &ids(&delivered), 0).await.unwrap();
+    }
+
+    let nearly_full = Counting::new(rig.broker.clone());
+    nearly_full.max_append.set(BATCH).unwrap();
+    let config = ConnectorConfig { node_id: "n2".into(), ..ConnectorConfig::default() };
+    let node = Connector::start(nearly_full, config, NodeParts::default()).await.unwrap();
+
+    // The rejected batch stays held for a while.
+    let state = node.delivery.state(&node.resources.subscription(&sub).await.unwrap().queue);
+    eventually(|| async {
+        if state.meter.dead_lettered.load(Relaxed) == 0 {
+            rig.pass(Duration::from_millis(100));
+        }
+        rig.backlog(&sub).await == 0
+    })
+    .await;
+    assert_eq!(rig.texts(&watch).await.len(), 3 * BATCH);
 }
 
 #[tokio::test]
