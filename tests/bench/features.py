@@ -17,7 +17,7 @@ import sys
 import readme
 from breadth import operations
 from breadth.cases import CASES, Case
-from breadth.sample import Run, Sample
+from breadth.sample import Run, Sample, output_of
 from comparison import conditions
 from comparison.markdown import number, table
 from comparison.systems import FSYNC, POSTGRES, REDIS, Systems
@@ -36,9 +36,15 @@ def with_plain_cases(names: list[str]) -> list[str]:
     return [name for name in (*CASES, OPERATIONS) if name in names or name in plain]
 
 
+def has_command(binary: pathlib.Path, command: str) -> bool:
+    return command in output_of([str(binary), "--help"]).split()
+
+
 def measure(name: str, run: Run) -> dict[str, Sample]:
     if name != OPERATIONS:
-        return {name: CASES[name].measure(run)} if run.system in CASES[name].systems else {}
+        case = CASES[name]
+        is_supported = run.system in case.systems and (case.command is None or has_command(run.binary, case.command))
+        return {name: case.measure(run)} if is_supported else {}
 
     usual, large = operations.Installation(1)(run), operations.Installation(GROWTH)(run)
     return large | {f"usual {operation}": sample for operation, sample in usual.items()}
@@ -112,22 +118,38 @@ def slower(samples: Samples, before: pathlib.Path) -> list[str]:
     """The cases whose samples are all slower than all of the older binary, and over 5% at the median."""
     found = []
     for (name, system, binary), own in samples.items():
-        new, old = ([sample.per_second for sample in side] for side in (own, samples[name, system, before]))
-        if binary == BINARY and max(new) < min(old) and statistics.median(new) < 0.95 * statistics.median(old):
+        new, old = ([sample.per_second for sample in side] for side in (own, samples.get((name, system, before), [])))
+        if binary == BINARY and old and max(new) < min(old) and statistics.median(new) < 0.95 * statistics.median(old):
             found.append(f"{name}; {system}: {statistics.median(new) / statistics.median(old):.2f} of the older rate")
     return found
 
 
-def main() -> None:
+def parse_options() -> argparse.Namespace:
+    names = [*CASES, OPERATIONS]
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--cases", nargs="+", choices=[*CASES, OPERATIONS], default=[*CASES, OPERATIONS], metavar="CASE")
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
-    parser.add_argument("--rounds", type=int, default=3)
+    about_cases = f"each also runs the case that it is compared with; default: all of {', '.join(names)}"
+    parser.add_argument("--cases", nargs="+", choices=names, default=names, metavar="CASE", help=about_cases)
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="default: all")
+    parser.add_argument("--rounds", type=int, default=3, help="samples of each cell; default: 3")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the number of messages and resources")
     parser.add_argument("--before", type=pathlib.Path, metavar="OLDER_BINARY", help="takes turns with this binary")
-    parser.add_argument("--profile", action="store_true", help="print a profile of each named case; the binary needs symbols")
+    parser.add_argument("--profile", action="store_true", help="print the whole machine's profile during each named case")
     parser.add_argument("--update-docs", action="store_true", help="rewrite the tables in docs/reference/performance.md")
     options = parser.parse_args()
+
+    if options.rounds < 1 or options.scale <= 0:
+        parser.error("--rounds and --scale must be positive")
+    if options.before and not options.before.is_file():
+        parser.error(f"--before: there is no file {options.before}")
+    if options.before and options.before.resolve() == BINARY.resolve():
+        parser.error("--before names the binary under test; to measure the noise, give it a copy")
+    if not any(name == OPERATIONS or SYSTEMS[on] in CASES[name].systems for name in options.cases for on in options.systems):
+        parser.error("none of these cases runs on these systems")
+    return options
+
+
+def main() -> None:
+    options = parse_options()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
     binaries = [options.before.resolve(), BINARY] if options.before else [BINARY]

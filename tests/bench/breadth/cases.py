@@ -19,6 +19,8 @@ class Case:
     target: float | None = 0.5
     by_cpu: bool = False
     systems: tuple[str, ...] = BROKERS
+    # An older binary without this command skips the case.
+    command: str | None = None
 
 
 def reference(title: str, measure: Callable[[Run], Sample], systems: tuple[str, ...] = BROKERS) -> Case:
@@ -34,10 +36,11 @@ BACKOFF = {"retryPolicy": {"minimumBackoff": "600s", "maximumBackoff": "600s"}}
 SCHEMA = {"schemaSettings": {"schema": f"{PROJECT}/schemas/event", "encoding": "JSON"}}
 FILTER = {"filter": "attributes:id"}
 SINGLY = "-batch=1 -workers=1"
+MIXED = "-keys=100 -mixed"
 LARGE = "-bytes=1000000 -batch=1"
 
 CASES = {
-    "stream": reference("Streams; the backlog was published in batches of 100", Traffic()),
+    "stream": reference("StreamingPull; a backlog of 200,000 that was published in batches of 100", Traffic()),
     "short": Case("A backlog of 20,000", Traffic(20_000)),
     "long": Case("A backlog of a million", Traffic(1_000_000)),
     "singly": Case("A backlog that was published one message at a time", Traffic(10_000, SINGLY)),
@@ -46,20 +49,23 @@ CASES = {
         "One ordering key, one stream", Traffic(100_000, "-keys=1", "-via=stream -workers=1", {}, ORDERED)
     ),
     "one-key": Case("One ordering key, four streams", Traffic(100_000, "-keys=1", subscription=ORDERED), "one-key-one-stream"),
-    "keys": Case("100 ordering keys", Traffic(100_000, "-keys=100", subscription=ORDERED), target=None),
-    "many-keys": Case("An ordering key for each message", Traffic(100_000, "-keys=999999", subscription=ORDERED), target=None),
+    "keys": Case("100 ordering keys, one in each request", Traffic(100_000, "-keys=100", subscription=ORDERED)),
+    "mixed-keys": Case("100 ordering keys in each request", Traffic(100_000, MIXED, subscription=ORDERED), target=None),
+    "many-keys": Case(
+        "An ordering key for each message", Traffic(100_000, "-keys=999999 -mixed", subscription=ORDERED), target=None
+    ),
     "exactly-once": Case("Exactly-once delivery", Traffic(subscription={"enableExactlyOnceDelivery": True})),
     "retained": Case("Acknowledged messages are retained", Traffic(subscription={"retainAckedMessages": True})),
-    "filter": Case("A filter", Traffic(subscription=FILTER)),
+    "filter": Case("A filter that matches every message", Traffic(subscription=FILTER)),
     "delayed": Case("Delayed delivery, all due", Traffic(subscription={"labels": {"landline-deliver-at": "at"}})),
-    "encrypted": Case("Encryption", Traffic(is_encrypted=True)),
+    "encrypted": Case("Encryption", Traffic(is_encrypted=True), command="encryption-keys"),
     "backoff": Case("Every message is nacked into a backoff", Traffic(100_000, consume=NACK, subscription=BACKOFF)),
     "dead-letters": Case(
-        "Every message is nacked until it is dead-lettered",
+        "Deliveries, if every message is nacked until it is dead-lettered",
         Traffic(30_000, consume=NACK, subscription=DEAD_LETTERS, deliveries_per_message=5),
     ),
-    "forwarding": Case("Dead letters are forwarded", forwarding, "dead-letters", None),
-    "javascript": reference("Streams, plus the time of the bare JavaScript engine", bare_javascript),
+    "forwarding": Case("Messages that fail five times and arrive on the dead-letter topic", forwarding, "dead-letters", None),
+    "javascript": reference("Computed: `stream`, plus the bare JavaScript engine's time for `transform`", bare_javascript),
     "transform": Case(
         "A subscription's transform parses each message", Traffic(50_000, subscription=transform()), "javascript", 1 / 1.3, True
     ),
@@ -69,18 +75,19 @@ CASES = {
     "nats-fetch": reference("NATS with fsync: fetch one message and confirm its ack", nats_fetch),
     "pull-one": Case("Pull one message and ack it", Traffic(5000, consume="-via=grpc -batch=1"), "nats-fetch", 2),
     "pull-one-rest": Case("Pull one message over REST", Traffic(5000, consume="-via=rest -batch=1"), "pull-one"),
-    "large": reference("Streams, 1 MB messages", Traffic(200, LARGE)),
+    "large": reference("StreamingPull, 1 MB messages", Traffic(200, LARGE)),
     "large-pull": Case("Pull, 1 MB messages", Traffic(200, LARGE, "-via=grpc -batch=1"), "large"),
     "large-rest": Case("Pull over REST, 1 MB messages", Traffic(200, LARGE, "-via=rest -batch=1"), "large-pull"),
     "push": reference("Push", Traffic(50_000, consume="push")),
     "push-singly": Case("Push of a backlog that was published one message at a time", Traffic(10_000, SINGLY, "push"), "push"),
     "push-keys": Case("Push with 100 ordering keys", Traffic(20_000, "-keys=100", "push", {}, ORDERED), "push"),
+    "push-mixed-keys": Case("Push with 100 ordering keys in each request", Traffic(20_000, MIXED, "push", {}, ORDERED), "push"),
     "publish": reference("Publish in batches of 100", Traffic(consume=None)),
     "publish-rest": publishing("Publish over REST", Traffic(100_000, "-via=rest"), target=None),
-    "publish-keys": publishing("Publish with ordering keys", Traffic(publish="-keys=100", subscription=ORDERED)),
+    "publish-keys": publishing("Publish with ordering keys", Traffic(publish=MIXED, subscription=ORDERED)),
     "publish-filter": publishing("Publish to a filter", Traffic(subscription=FILTER)),
     "publish-schema": publishing("Publish with an Avro schema", Traffic(topic=SCHEMA)),
-    "publish-encrypted": publishing("Publish with encryption", Traffic(is_encrypted=True)),
+    "publish-encrypted": Case("Publish with encryption", Traffic(consume=None, is_encrypted=True), "publish", command="encryption-keys"),
     "publish-transform": publishing("Publish through a transform", Traffic(50_000, topic=transform()), target=None),
     "publish-duplicates": publishing(
         "Publish with duplicate detection", Traffic(50_000, topic={"labels": {"landline-deduplicate-by": "id"}}), target=None

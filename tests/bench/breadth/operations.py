@@ -51,7 +51,7 @@ COMMANDS = [
 def title(operation: str) -> str:
     if operation in PAGES:
         return f"Page `{operation}`"
-    words = [word.split("=")[0] for word in operation.split() if not word.startswith(("--project", "--endpoint", "--admin"))]
+    words = [word for word in operation.split() if not word.startswith(("--project", "--endpoint", "--admin"))]
     return f"`landline {' '.join(words)}`"
 
 

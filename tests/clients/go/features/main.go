@@ -27,6 +27,7 @@ var (
 	batch      = flag.Int64("batch", 100, "messages per Publish or Pull")
 	size       = flag.Int("bytes", 200, "bytes per message")
 	keys       = flag.Int64("keys", 0, "number of ordering keys")
+	mixed      = flag.Bool("mixed", false, "change the key with each message, instead of each request as Google's libraries do")
 	nack       = flag.Bool("nack", false, "nack every delivery instead of acknowledging it")
 	compressed = flag.Bool("gzip", false, "accept compressed REST responses")
 

@@ -31,8 +31,10 @@ func publish(c connection, worker int64) {
 		for number := first; number < min(first+*batch, *messages); number++ {
 			message := &pubsubpb.PubsubMessage{Data: payloads[number-first]}
 			message.Attributes = map[string]string{"id": strconv.FormatInt(number, 10)}
-			if *keys > 0 {
+			if *mixed {
 				message.OrderingKey = strconv.FormatInt(number%*keys, 10)
+			} else if *keys > 0 {
+				message.OrderingKey = strconv.FormatInt(first / *batch % *keys, 10)
 			}
 			list = append(list, message)
 		}
