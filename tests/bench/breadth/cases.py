@@ -87,7 +87,9 @@ CASES = {
     "publish-keys": publishing("Publish with ordering keys", Traffic(publish=MIXED, subscription=ORDERED)),
     "publish-filter": publishing("Publish to a filter", Traffic(subscription=FILTER)),
     "publish-schema": publishing("Publish with an Avro schema", Traffic(topic=SCHEMA)),
-    "publish-encrypted": Case("Publish with encryption", Traffic(consume=None, is_encrypted=True), "publish", command="encryption-keys"),
+    "publish-encrypted": Case(
+        "Publish with encryption", Traffic(consume=None, is_encrypted=True), "publish", command="encryption-keys"
+    ),
     "publish-transform": publishing("Publish through a transform", Traffic(50_000, topic=transform()), target=None),
     "publish-duplicates": publishing(
         "Publish with duplicate detection", Traffic(50_000, topic={"labels": {"landline-deduplicate-by": "id"}}), target=None
