@@ -17,7 +17,7 @@ import sys
 import readme
 from breadth import operations
 from breadth.cases import CASES, Case
-from breadth.sample import Run, Sample, output_of
+from breadth.sample import Run, Sample
 from comparison import conditions
 from comparison.markdown import number, table
 from comparison.systems import FSYNC, POSTGRES, REDIS, Systems
@@ -36,15 +36,9 @@ def with_plain_cases(names: list[str]) -> list[str]:
     return [name for name in (*CASES, OPERATIONS) if name in names or name in plain]
 
 
-def has_command(binary: pathlib.Path, command: str) -> bool:
-    return command in output_of([str(binary), "--help"]).split()
-
-
 def measure(name: str, run: Run) -> dict[str, Sample]:
     if name != OPERATIONS:
-        case = CASES[name]
-        is_supported = run.system in case.systems and (case.command is None or has_command(run.binary, case.command))
-        return {name: case.measure(run)} if is_supported else {}
+        return {name: CASES[name].measure(run)} if CASES[name].can_run(run) else {}
 
     usual, large = operations.Installation(1)(run), operations.Installation(GROWTH)(run)
     return large | {f"usual {operation}": sample for operation, sample in usual.items()}

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from comparison.systems import BROKERS, POSTGRES
 
 from .messages import DEAD_LETTERS, NACK, Traffic, bare_insert, bare_javascript, forwarding, nats_fetch, transform
-from .sample import PROJECT, Run, Sample
+from .sample import PROJECT, Run, Sample, output_of
 
 
 @dataclasses.dataclass(frozen=True)
@@ -19,8 +19,11 @@ class Case:
     target: float | None = 0.5
     by_cpu: bool = False
     systems: tuple[str, ...] = BROKERS
-    # An older binary without this command skips the case.
-    command: str | None = None
+
+    def can_run(self, run: Run) -> bool:
+        """An older binary may lack encryption."""
+        needs_keys = isinstance(self.measure, Traffic) and self.measure.is_encrypted
+        return run.system in self.systems and (not needs_keys or "encryption-keys" in output_of([str(run.binary), "--help"]))
 
 
 def reference(title: str, measure: Callable[[Run], Sample], systems: tuple[str, ...] = BROKERS) -> Case:
@@ -58,7 +61,7 @@ CASES = {
     "retained": Case("Acknowledged messages are retained", Traffic(subscription={"retainAckedMessages": True})),
     "filter": Case("A filter that matches every message", Traffic(subscription=FILTER)),
     "delayed": Case("Delayed delivery, all due", Traffic(subscription={"labels": {"landline-deliver-at": "at"}})),
-    "encrypted": Case("Encryption", Traffic(is_encrypted=True), command="encryption-keys"),
+    "encrypted": Case("Encryption", Traffic(is_encrypted=True)),
     "backoff": Case("Every message is nacked into a backoff", Traffic(100_000, consume=NACK, subscription=BACKOFF)),
     "dead-letters": Case(
         "Deliveries, if every message is nacked until it is dead-lettered",
@@ -87,9 +90,7 @@ CASES = {
     "publish-keys": publishing("Publish with ordering keys", Traffic(publish=MIXED, subscription=ORDERED)),
     "publish-filter": publishing("Publish to a filter", Traffic(subscription=FILTER)),
     "publish-schema": publishing("Publish with an Avro schema", Traffic(topic=SCHEMA)),
-    "publish-encrypted": Case(
-        "Publish with encryption", Traffic(consume=None, is_encrypted=True), "publish", command="encryption-keys"
-    ),
+    "publish-encrypted": publishing("Publish with encryption", Traffic(is_encrypted=True)),
     "publish-transform": publishing("Publish through a transform", Traffic(50_000, topic=transform()), target=None),
     "publish-duplicates": publishing(
         "Publish with duplicate detection", Traffic(50_000, topic={"labels": {"landline-deduplicate-by": "id"}}), target=None
