@@ -27,6 +27,15 @@ async fn exhaust(rig: &Rig, sub: &SubscriptionName) -> Vec<u32> {
     seen
 }
 
+/// Fails every delivery of a backlog of `count` messages, all at once.
+async fn exhaust_all(rig: &Rig, sub: &SubscriptionName, count: usize) {
+    for _ in 0..5 {
+        let delivered = rig.connector.pull(sub, 1000, Duration::from_secs(20)).await.unwrap().messages;
+        assert_eq!(delivered.len(), count);
+        rig.connector.modify_ack_deadline(sub, &ids(&delivered), 0).await.unwrap();
+    }
+}
+
 /// The dead letters that were forwarded, and those that went back to the subscription.
 async fn counts(rig: &Rig, sub: &SubscriptionName) -> (u64, u64) {
     let state = rig.connector.delivery.state(&rig.connector.resources.subscription(sub).await.unwrap().queue);
@@ -110,11 +119,7 @@ async fn many_dead_letters_are_forwarded_in_their_order() {
     let watch = rig.subscription_on("watch", "dead", |_| {}).await;
     let names: Vec<String> = (0..100).map(|n| format!("{n:03}")).collect();
     rig.publish(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    for _ in 0..5 {
-        let delivered = rig.connector.pull(&sub, 1000, Duration::from_secs(20)).await.unwrap().messages;
-        assert_eq!(delivered.len(), 100);
-        rig.connector.modify_ack_deadline(&sub, &ids(&delivered), 0).await.unwrap();
-    }
+    exhaust_all(&rig, &sub, 100).await;
     eventually(|| async { rig.backlog(&sub).await == 0 }).await;
     assert_eq!(rig.texts(&watch).await, names);
 }
@@ -128,10 +133,7 @@ async fn a_nearly_full_broker_gets_the_dead_letters_in_small_batches() {
 
     rig.connector.supervisor.abort_all();
     rig.publish(&["poison"; 3 * BATCH]).await;
-    for _ in 0..5 {
-        let delivered = rig.connector.pull(&sub, 1000, Duration::from_secs(20)).await.unwrap().messages;
-        rig.connector.modify_ack_deadline(&sub, &ids(&delivered), 0).await.unwrap();
-    }
+    exhaust_all(&rig, &sub, 3 * BATCH).await;
 
     let nearly_full = Counting::new(rig.broker.clone());
     nearly_full.max_append.set(BATCH).unwrap();
