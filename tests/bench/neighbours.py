@@ -138,7 +138,7 @@ def measure(broker: str, projects: int, kinds: list[str], seconds: int, short: b
         pairs = [(alone[key], beside[key]) for key in ("p50", "p99")]
         latencies = " | ".join(f"{before:.1f} / {after:.1f} ms ({after / before:.1f}x)" for before, after in pairs)
         routes = ", ".join(f"{route} {p99:.1f} ms" for route, p99 in beside["route_p99"].items())
-        print(row, f"{lost} | {failed} | {errors.total()} | {latencies} | {routes} |", flush=True)
+        print(row, f"{lost} | {failed} | {errors.total()} | {latencies} | {beside['late_p99']:.1f} ms | {routes} |", flush=True)
         for text, count in errors.most_common():
             print(f"{count} x {text}", file=sys.stderr)
         return lost == 0 and failed == 0 and not errors and peak.bytes < 0.8 * LIMIT
@@ -158,8 +158,8 @@ def main() -> None:
     os.environ["GCE_METADATA_HOST"] = f"127.0.0.1:{free_port()}"
     subprocess.run(["go", "build", "-buildvcs=false", "-o", LOAD, "./neighbours"], cwd=ROOT / "tests/clients/go", check=True)
     print("| Broker | Bad projects | Limit | Peak memory | Confirmed and lost | Failed publishes | Errors |", end=" ")
-    print("p50 alone / beside | p99 alone / beside | p99 beside, by topic |")
-    print("|---|--:|---|--:|--:|--:|--:|--:|--:|---|")
+    print("p50 alone / beside | p99 alone / beside | p99 beside, second half | p99 beside, by topic |")
+    print("|---|--:|---|--:|--:|--:|--:|--:|--:|--:|---|")
     cases = [(broker, count) for broker in options.brokers for count in options.projects]
     rows = [measure(broker, count, options.kinds, options.seconds, options.short) for broker, count in cases]
     sys.exit(0 if all(rows) else 1)

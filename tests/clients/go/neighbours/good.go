@@ -73,6 +73,8 @@ type report struct {
 	P50      float64            `json:"p50"`
 	P99      float64            `json:"p99"`
 	RouteP99 map[string]float64 `json:"route_p99"`
+	// Of the second half of the run, when the start of the bad clients no longer takes both cores.
+	LateP99 float64 `json:"late_p99"`
 }
 
 // behave publishes 1 KB messages and receives them. The first second warms up the node, and its latencies are not reported.
@@ -128,6 +130,7 @@ func summarize(messages []message) report {
 	defer lock.Unlock()
 	result := report{Errors: maps.Clone(failures), RouteP99: map[string]float64{}}
 	latencies := make([][]time.Duration, len(routes))
+	var late []time.Duration
 	for n, m := range messages {
 		if !m.confirmed {
 			result.Failed++
@@ -137,7 +140,11 @@ func summarize(messages []message) report {
 		if m.latency > 0 && n >= publishesPerSecond {
 			latencies[n%len(routes)] = append(latencies[n%len(routes)], m.latency)
 		}
+		if m.latency > 0 && n >= len(messages)/2 {
+			late = append(late, m.latency)
+		}
 	}
+	result.LateP99 = percentile(late, 99)
 	for route, name := range routes {
 		result.RouteP99[name] = percentile(latencies[route], 99)
 	}
