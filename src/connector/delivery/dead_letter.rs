@@ -173,7 +173,9 @@ impl Delivery {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let mut backoff = FLUSH_BACKOFF;
         let mut progressed_at = Instant::now();
-        // Each batch counts for at least one, so that consumers that keep failing cannot delay the seek indefinitely.
+        // Until then, a batch can consist of later failures while a failed node holds the pending letters. Afterwards each batch
+        // counts for one, so that consumers that keep failing cannot delay the seek indefinitely.
+        let holds_end_ms = self.broker.now_ms() + HOLD.as_millis() as u64;
         let mut pending = stats.dead_letters;
         while pending > 0 {
             if Instant::now() >= deadline {
@@ -183,8 +185,9 @@ impl Delivery {
             }
 
             let before = pending;
+            let holds_have_ended = self.broker.now_ms() > holds_end_ms;
             match self.forward_some(name, BATCH, None).await {
-                Ok(Forwarded::Done | Forwarded::Returned(_)) => pending -= 1,
+                Ok(Forwarded::Done | Forwarded::Returned(_)) => pending -= u64::from(holds_have_ended),
                 // A forwarder that found no space holds them too, so waiting for the end of its hold would not help.
                 Ok(Forwarded::Nothing) if progressed_at.elapsed() > FLUSH_STALL && self.lacks_space(&topic, &stats).await => {
                     return Err(ConnectorError::DeadLettersNeedSpace { name: name.to_string(), count: pending });

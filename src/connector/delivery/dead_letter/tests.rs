@@ -195,6 +195,31 @@ async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node(
 }
 
 #[tokio::test]
+async fn a_seek_waits_for_the_dead_letters_of_a_failed_node_while_other_messages_fail() {
+    let rig = Rig::new().await;
+    let dead = rig.topic("dead").await;
+    let sub = rig.subscription("sub", |s| s.dead_letter_policy = policy(&dead)).await;
+    let watch = rig.subscription_on("watch", "dead", |_| {}).await;
+    rig.connector.supervisor.abort_all();
+    rig.publish(&["held", "pending"]).await;
+    exhaust_all(&rig, &sub, 2).await;
+    let queue = rig.connector.resources.subscription(&sub).await.unwrap().queue.clone();
+    assert_eq!(rig.connector.broker.dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
+
+    let purge = rig.connector.seek(&sub, Some(SeekTo::Time(Span::seconds(4_000_000_000))));
+    let meanwhile = async {
+        eventually(|| async { rig.backlog(&watch).await == 1 }).await;
+        rig.publish(&["later"]).await;
+        exhaust(&rig, &sub).await;
+        eventually(|| async { counts(&rig, &sub).await.0 == 2 && rig.backlog(&sub).await <= 1 }).await;
+        rig.pass(HOLD);
+    };
+    tokio::join!(purge, meanwhile).0.unwrap();
+
+    assert_eq!(rig.texts(&watch).await, ["pending", "later", "held"]);
+}
+
+#[tokio::test]
 async fn a_dropped_batch_stays_held_and_an_unwritten_verdict_still_removes_it() {
     let rig = Rig::new().await;
     let dead = rig.topic("dead").await;
