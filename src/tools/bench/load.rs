@@ -213,10 +213,15 @@ pub async fn hold(options: &Options, client: &Client) -> Result<Report, String> 
         match tokio::time::timeout(patience, responses.message()).await {
             Ok(Ok(Some(response))) => seen.delivered += response.received_messages.len() as u64,
             Ok(Err(status)) => return Err(format!("StreamingPull: {status}")),
-            _ => break,
+            _ => {
+                return Err(format!(
+                    "only {} of {published} messages became outstanding; lower --messages, or raise the server's \
+                     MAX_INFLIGHT_PER_SUBSCRIPTION and MAX_OUTSTANDING_MESSAGES",
+                    seen.delivered
+                ));
+            }
         }
     }
-    seen.lost = published.saturating_sub(seen.delivered);
     Ok(watch.stop(options, published, seen))
 }
 

@@ -8,7 +8,7 @@ use crate::{
     for_one_backend,
 };
 
-for_one_backend!(the_load_generator_accounts_for_every_message);
+for_one_backend!(the_load_generator_accounts_for_every_message, messages_beyond_the_limit_on_outstanding_ones_are_not_lost);
 
 async fn the_load_generator_accounts_for_every_message(backend: Backend) {
     let fixture = Fixture::start(backend).await;
@@ -38,4 +38,15 @@ async fn the_load_generator_accounts_for_every_message(backend: Backend) {
     assert_eq!(report["lost"], 0);
     let rejected = bench("publish --interleave-keys").await.unwrap();
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("--interleave-keys applies only"));
+}
+
+async fn messages_beyond_the_limit_on_outstanding_ones_are_not_lost(backend: Backend) {
+    let fixture = Fixture::start_with(backend, &[("MAX_INFLIGHT_PER_SUBSCRIPTION", "100")]).await;
+    let endpoint = format!("--endpoint=http://{}", fixture.nodes[0].address);
+
+    let arguments = ["bench", "hold", "--messages=200", "--keys=200", "--patience-seconds=1", &endpoint];
+    let output = Command::new(binary()).args(arguments).output().await.unwrap();
+
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("MAX_INFLIGHT_PER_SUBSCRIPTION"), "{error}");
 }
