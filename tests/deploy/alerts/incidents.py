@@ -220,6 +220,8 @@ def lost_encryption_key(site: Installation) -> Iterator[None]:
 
 
 def unsynced(site: Installation) -> Iterator[None]:
+    if site.broker == "redis":
+        site.redis.ask("CONFIG", "SET", "appendfsync", "no")
     site.settings["DURABILITY"] = "none"
     site.start()
     yield
