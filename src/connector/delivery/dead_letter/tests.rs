@@ -170,20 +170,30 @@ async fn dead_letters_left_by_another_node_are_found_at_the_start() {
     assert_eq!(texts(&forwarded), ["poison"]);
 }
 
-#[tokio::test]
-async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node() {
-    let rig = Rig::new().await;
+/// Returns a subscription with the dead letters `held`, which a failed node has taken, and `pending`. The second subscription
+/// reads the dead-letter topic.
+async fn dead_letters_of_a_failed_node(rig: &Rig) -> (SubscriptionName, SubscriptionName) {
     let dead = rig.topic("dead").await;
     let sub = rig.subscription("sub", |s| s.dead_letter_policy = policy(&dead)).await;
     let watch = rig.subscription_on("watch", "dead", |_| {}).await;
+
     // Without the background forwarder, dead letters stay pending.
     rig.connector.supervisor.abort_all();
     for text in ["held", "pending"] {
         rig.publish(&[text]).await;
-        exhaust(&rig, &sub).await;
+        exhaust(rig, &sub).await;
     }
+
     let queue = rig.connector.resources.subscription(&sub).await.unwrap().queue.clone();
     assert_eq!(rig.connector.broker.dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
+    (sub, watch)
+}
+
+#[tokio::test]
+async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node() {
+    let rig = Rig::new().await;
+    let (sub, watch) = dead_letters_of_a_failed_node(&rig).await;
+
     let purge = rig.connector.seek(&sub, Some(SeekTo::Time(Span::seconds(4_000_000_000))));
     let hold_expires = async {
         eventually(|| async { rig.backlog(&watch).await == 1 }).await;
@@ -197,14 +207,7 @@ async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node(
 #[tokio::test]
 async fn a_seek_waits_for_the_dead_letters_of_a_failed_node_while_other_messages_fail() {
     let rig = Rig::new().await;
-    let dead = rig.topic("dead").await;
-    let sub = rig.subscription("sub", |s| s.dead_letter_policy = policy(&dead)).await;
-    let watch = rig.subscription_on("watch", "dead", |_| {}).await;
-    rig.connector.supervisor.abort_all();
-    rig.publish(&["held", "pending"]).await;
-    exhaust_all(&rig, &sub, 2).await;
-    let queue = rig.connector.resources.subscription(&sub).await.unwrap().queue.clone();
-    assert_eq!(rig.connector.broker.dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
+    let (sub, watch) = dead_letters_of_a_failed_node(&rig).await;
 
     let purge = rig.connector.seek(&sub, Some(SeekTo::Time(Span::seconds(4_000_000_000))));
     let meanwhile = async {
