@@ -259,12 +259,14 @@ async fn every_sample_has_the_labels_of_the_table(backend: Backend) {
     // These have samples only while an owner holds or waits for something.
     let transient = ["memory_held_bytes", "memory_waiting_bytes", "workers_held", "workers_waiting"];
     seen.extend(transient.map(|name| format!("landline_{name}")));
-    // Those without a sample here: the node has no audit topic, key, collector, quota, undo window or certificate.
+    // Those without a sample here: the node has no audit topic, missing encryption key, account key, collector, quota,
+    // undo window or certificate.
     let unseen: Vec<_> = labels.keys().filter(|name| !seen.contains(*name)).map(String::as_str).collect();
     assert_eq!(
         unseen,
         [
             "landline_audit_subscription_info",
+            "landline_encryption_key_missing",
             "landline_key_expiry_timestamp_seconds",
             "landline_otlp_requests_total",
             "landline_otlp_spans_total",
