@@ -229,6 +229,8 @@ async fn an_online_backup_under_load_has_every_unacknowledged_message(backend: B
     fs::write(&path, archive).unwrap();
     let mut target = restored(backend, &path).await;
     let api = start(&mut target).await;
+    // A restore of this size starts the first rewrite of Redis's append-only file, which a starting node waits for.
+    eventually("the node serves", SOON, async || api.get_topic(&topic).await.is_ok()).await;
     let backlog = async |id: &str| {
         let mut ids = BTreeSet::new();
         while let received @ [_, ..] = &api.pull_now(&api.subscription(id), 1000).await[..] {
