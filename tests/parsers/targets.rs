@@ -14,6 +14,11 @@ mod selection;
 mod syntax;
 mod template;
 
+mod util {
+    pub mod lenient_base64;
+    pub mod rfc3339;
+}
+
 /// The one generated type that the REST parsers use.
 mod api {
     pub mod proto {
