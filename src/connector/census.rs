@@ -52,6 +52,8 @@ pub(super) struct Counts {
     /// Messages that a lease would drop, because they have expired or are not for the subscription.
     pub dropped: u64,
     pub oldest_due_ms: Option<u64>,
+    /// The earliest time that one of the scheduled messages that were read waits for.
+    pub next_due_ms: Option<u64>,
     /// The memory that all messages that were read would take together.
     pub read_bytes: usize,
     /// Of the last message that was read.
@@ -98,6 +100,7 @@ impl Counts {
             }
             self.keys.extend(key.map(|key| (key, WAITING)));
             self.early += 1;
+            self.next_due_ms = self.next_due_ms.into_iter().chain([timing.wait_until_ms]).filter(|ms| *ms > now_ms).min();
             self.deferrable += u64::from(ahead_ms.is_none());
             return;
         }

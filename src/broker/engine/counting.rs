@@ -1,4 +1,4 @@
-//! For tests: an engine that counts the reads of another one, and can reject writes.
+//! For tests: an engine that counts the reads of another one, and can reject writes or delay listings.
 
 use std::{
     collections::HashMap,
@@ -37,12 +37,15 @@ pub(crate) struct Counting {
     pub unavailable: OnceLock<String>,
     /// An append of more messages finds the broker full.
     pub max_append: OnceLock<usize>,
+    /// The reply to a listing of a queue's messages is this late.
+    pub listing_delay: OnceLock<Duration>,
 }
 
 impl Counting {
     pub fn new(inner: Arc<dyn Engine>) -> Arc<Self> {
         let [records, stats, snapshot_lists] = [0; 3].map(AtomicUsize::new);
-        Arc::new(Self { inner, records, stats, snapshot_lists, unavailable: OnceLock::new(), max_append: OnceLock::new() })
+        let (unavailable, max_append, listing_delay) = Default::default();
+        Arc::new(Self { inner, records, stats, snapshot_lists, unavailable, max_append, listing_delay })
     }
 
     fn count(&self, kind: Kind, listed: Vec<Record>) -> Vec<Record> {
@@ -220,7 +223,11 @@ impl Engine for Counting {
 
     async fn schedule_stats(&self, queue: &QueueRef, listing: Listing) -> Result<ScheduleStats, EngineError> {
         self.stats.fetch_add(1, Relaxed);
-        self.inner.schedule_stats(queue, listing).await
+        let found = self.inner.schedule_stats(queue, listing).await;
+        if let Some(delay) = self.listing_delay.get().filter(|_| listing != Listing::Nothing) {
+            tokio::time::sleep(*delay).await;
+        }
+        found
     }
 
     async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {

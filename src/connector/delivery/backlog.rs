@@ -75,6 +75,10 @@ struct Kept {
     record_version: u64,
     /// All unacknowledged messages at that time.
     total: u64,
+    /// Those of them that the engine had deferred.
+    deferred: u64,
+    /// When the first of the other scheduled messages becomes due.
+    next_due_ms: Option<u64>,
     until: Instant,
 }
 
@@ -108,8 +112,8 @@ impl Delivery {
         let kept = || state.censuses.kept.lock().clone().filter(|kept| kept.resembles(entry, &stats));
         let counting = async {
             let running = state.censuses.running.clone().lock_owned().await;
-            if let Some(kept) = kept().filter(|kept| Instant::now() < kept.until) {
-                return Some(kept.backlog);
+            if let Some(backlog) = self.reuse(entry, kept().filter(|kept| Instant::now() < kept.until)).await.ok()? {
+                return Some(backlog);
             }
 
             let delivery = self.clone();
@@ -123,11 +127,23 @@ impl Delivery {
             task.await.ok()?
         };
 
-        let counted = timeout(CENSUS_TIMEOUT, counting).await.ok().flatten();
-        match counted.or_else(|| kept().map(|kept| kept.backlog)) {
+        if let Ok(Some(backlog)) = timeout(CENSUS_TIMEOUT, counting).await {
+            return Ok(backlog);
+        }
+        match self.reuse(entry, kept()).await? {
             Some(backlog) => Ok(backlog),
             None => self.estimate_backlog(&state).await,
         }
+    }
+
+    /// An earlier result, unless it is empty and a message has become due since. That leaves the total unchanged, and callers
+    /// stop waiting or scale down when they see no backlog.
+    async fn reuse(&self, entry: &SubscriptionEntry, kept: Option<Kept>) -> Result<Option<Backlog>, EngineError> {
+        let Some(kept) = kept else { return Ok(None) };
+        let is_outdated = kept.backlog.stats.undelivered_messages == 0
+            && (self.broker.schedule_stats(&entry.queue, Listing::Nothing).await?.unlisted < kept.deferred
+                || kept.next_due_ms.is_some_and(|due_ms| due_ms <= self.broker.now_ms()));
+        Ok((!is_outdated).then_some(kept.backlog))
     }
 
     /// Takes every message that is not deferred for due. The age is that of the last census, or else an upper bound.
@@ -165,6 +181,8 @@ impl Delivery {
             backlog: backlog.clone(),
             record_version: entry.version,
             total: counts.engine.stats.undelivered_messages,
+            deferred: counts.engine.unlisted,
+            next_due_ms: counts.next_due_ms,
             until: Instant::now() + reuse,
         });
         Ok(backlog)

@@ -9,7 +9,7 @@ use std::{cell::Cell, time::Duration};
 
 use super::*;
 use crate::{
-    broker::{Change, Effect, Expect, Kind, Listing, QueueConfig, SeekTarget},
+    broker::{Change, Effect, Expect, Kind, Listing, QueueConfig, SeekTarget, engine::counting::Counting},
     connector::{
         SeekBy, SeekTo, SubscriptionEntry,
         delivery::{backlog::Backlog, seek::operation_of},
@@ -56,6 +56,7 @@ on_every_broker!(
     scheduled_messages_behind_a_large_backlog_are_counted,
     a_purge_counts_the_scheduled_messages_that_it_removes,
     a_scheduled_message_does_not_hide_the_due_ones_ahead_of_it,
+    a_slow_count_is_zero_only_until_a_message_is_due,
     a_shorter_retention_period_frees_the_backlog,
 );
 
@@ -408,6 +409,30 @@ async fn a_scheduled_message_does_not_hide_the_due_ones_ahead_of_it(site: &mut S
     site.publish([timed(40, "k", &[("due", START_MS + DAY_MS)])]).await;
     let backlog = site.backlog().await;
     assert_eq!([backlog.stats.undelivered_messages, backlog.scheduled], [40, 1]);
+}
+
+async fn a_slow_count_is_zero_only_until_a_message_is_due(site: &mut Site) {
+    let slow = Counting::new(site.node().engine().clone());
+    slow.listing_delay.set(Duration::from_millis(1100)).unwrap();
+    let node = Connector::start(slow, Options::default(), Default::default()).await.unwrap();
+
+    // A paused subscription defers nothing, so an estimate takes all of its messages for due.
+    for (id, key, is_paused) in [("plain", "", false), ("keyed", "k", false), ("paused", "", true)] {
+        site.id = id.into();
+        let mut draft = site.draft();
+        draft.labels.extend(is_paused.then(|| ("landline-paused".into(), "true".into())));
+        site.node().create_topic(topic_draft(id)).await.unwrap();
+        site.node().create_subscription(draft).await.unwrap();
+        site.publish((0..2).map(|number| timed(number, key, &[("due", site.now_ms() + HOUR_MS)]))).await;
+        let entry = site.entry().await;
+        node.delivery.count_backlog(&entry).await.unwrap();
+
+        for (ms, is_due) in [(HOUR_MS - 1, false), (1, true)] {
+            site.pass(ms).await;
+            // An estimate can miss the later messages of a key.
+            assert_eq!(node.delivery.backlog(&entry, None).await.unwrap().stats.undelivered_messages > 0, is_due, "{id}");
+        }
+    }
 }
 
 async fn a_shorter_retention_period_frees_the_backlog(site: &mut Site) {
