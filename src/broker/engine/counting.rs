@@ -1,10 +1,10 @@
-//! For tests: an engine that counts the reads of another one, and can reject writes or delay listings.
+//! For tests: an engine that counts the reads of another one, and can reject writes, delay listings or lease nothing.
 
 use std::{
     collections::HashMap,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -39,13 +39,15 @@ pub(crate) struct Counting {
     pub max_append: OnceLock<usize>,
     /// The reply to a listing of a queue's messages is this late.
     pub listing_delay: OnceLock<Duration>,
+    /// Leases find no message, as when too many ordering keys wait.
+    pub is_throttled: AtomicBool,
 }
 
 impl Counting {
     pub fn new(inner: Arc<dyn Engine>) -> Arc<Self> {
         let [records, stats, snapshot_lists] = [0; 3].map(AtomicUsize::new);
-        let (unavailable, max_append, listing_delay) = Default::default();
-        Arc::new(Self { inner, records, stats, snapshot_lists, unavailable, max_append, listing_delay })
+        let (unavailable, max_append, listing_delay, is_throttled) = Default::default();
+        Arc::new(Self { inner, records, stats, snapshot_lists, unavailable, max_append, listing_delay, is_throttled })
     }
 
     fn count(&self, kind: Kind, listed: Vec<Record>) -> Vec<Record> {
@@ -133,6 +135,9 @@ impl Engine for Counting {
     }
 
     async fn lease(&self, demand: Demand, room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
+        if self.is_throttled.load(Relaxed) {
+            return Ok(room.finish(Vec::new()));
+        }
         self.inner.lease(demand, room).await
     }
 

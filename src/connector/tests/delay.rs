@@ -414,18 +414,17 @@ async fn a_scheduled_message_does_not_hide_the_due_ones_ahead_of_it(site: &mut S
 async fn a_slow_count_is_zero_only_until_a_message_is_due(site: &mut Site) {
     let slow = Counting::new(site.node().engine().clone());
     slow.listing_delay.set(Duration::from_millis(1100)).unwrap();
-    let node = Connector::start(slow, Options::default(), Default::default()).await.unwrap();
+    let node = Connector::start(slow.clone(), Options::default(), Default::default()).await.unwrap();
 
-    // A paused subscription defers nothing, so an estimate takes all of its messages for due.
-    for (id, key, is_paused) in [("plain", "", false), ("keyed", "k", false), ("paused", "", true)] {
+    // An estimate takes the messages that are not deferred for due, so in the last case only the earlier count can give zero.
+    for (id, key, deferred) in [("plain", "", 2), ("keyed", "k", 2), ("throttled", "", 0)] {
+        slow.is_throttled.store(deferred == 0, Ordering::Relaxed);
         site.id = id.into();
-        let mut draft = site.draft();
-        draft.labels.extend(is_paused.then(|| ("landline-paused".into(), "true".into())));
-        site.node().create_topic(topic_draft(id)).await.unwrap();
-        site.node().create_subscription(draft).await.unwrap();
+        site.create().await;
         site.publish((0..2).map(|number| timed(number, key, &[("due", site.now_ms() + HOUR_MS)]))).await;
         let entry = site.entry().await;
         node.delivery.count_backlog(&entry).await.unwrap();
+        assert_eq!(slow.schedule_stats(&entry.queue, Listing::Nothing).await.unwrap().unlisted, deferred, "{id}");
 
         for (ms, is_due) in [(HOUR_MS - 1, false), (1, true)] {
             site.pass(ms).await;
