@@ -88,11 +88,22 @@ async fn tail_counts_the_messages_that_it_skips(backend: Backend) {
     let site = Site::start(backend).await;
     let (topic, subscription) = site.api.pair().await;
     let mut tail = site.tail(&[&subscription]).await;
-    site.api.publish(&topic, [message(vec![0xff; 2 << 20]), message("a"), message("b")]).await;
-    assert_eq!(tail.message().await["size"], 2 << 20);
-    assert_mentions(&tail.notice().await, &["Skipped 2 messages"]);
-    site.api.publish_texts(&topic, &["next"]).await;
-    assert_eq!(tail.message().await["text"], "next");
+
+    // The first message fills the buffer, but a poll can empty it before the others are copied.
+    for _ in 0..10 {
+        site.api.publish(&topic, [message(vec![0xff; 2 << 20]), message("a"), message("b")]).await;
+        assert_eq!(tail.message().await["size"], 2 << 20);
+        site.api.publish_texts(&topic, &["next"]).await;
+
+        let mut skipped = 2;
+        while tail.message().await["text"] != "next" {
+            skipped -= 1;
+        }
+        if skipped > 0 {
+            return assert_mentions(&tail.notice().await, &[&format!("Skipped {skipped} message")]);
+        }
+    }
+    panic!("no message was skipped");
 }
 
 async fn tail_ends_when_the_password_changes(backend: Backend) {
