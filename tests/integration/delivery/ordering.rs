@@ -405,8 +405,9 @@ async fn each_key_arrives_in_order_under_load(backend: Backend) {
     };
     let consume = async {
         let mut next = BTreeMap::<String, usize>::new();
-        let mut count = 0;
+        let (mut count, mut advanced) = (0, Instant::now());
         while next.values().sum::<usize>() < KEYS * EACH {
+            assert!(advanced.elapsed() < Duration::from_secs(60), "no key advances: {next:?}");
             let waiting = streams.iter_mut().map(|s| Box::pin(s.message()));
             let (received, number, _) = futures::future::select_all(waiting).await;
             let expected = next.entry(received.message.ordering_key.clone()).or_default();
@@ -419,6 +420,7 @@ async fn each_key_arrives_in_order_under_load(backend: Backend) {
                 streams[number].nack(&received);
             } else if got == *expected {
                 *expected += 1;
+                advanced = Instant::now();
                 streams[number].ack(&received);
             } else {
                 // Its predecessor was nacked after this one had been sent; it comes again behind it.
@@ -426,7 +428,7 @@ async fn each_key_arrives_in_order_under_load(backend: Backend) {
             }
         }
     };
-    within(Duration::from_secs(60), "all keys", async { tokio::join!(publish, consume) }).await;
+    tokio::join!(publish, consume);
 }
 
 /// A crash forgets neither the order nor which message holds its key.
