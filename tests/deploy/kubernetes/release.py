@@ -26,6 +26,7 @@ RELEASES = {
     "0.7.0": "04cef1aa",
     "0.8.0": "d0b27af6",
     "0.9.0": "1b7158c3",
+    "0.10.0": "8ccb18fc",
 }
 # The tag of the image localhost/released.
 LAST_RELEASE = list(RELEASES)[-1]

@@ -50,7 +50,6 @@ async fn redis_sharing() {
     let server = Redis::start(directory.path());
     let url = server.url();
     let start = async |binary: &str| start_node(binary, &url, ports::reserve(), directory.path()).await;
-    let client = async |node: &Node| Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await;
 
     let old_node = start(&released_binary()).await;
     let old = client(&old_node).await;
@@ -74,6 +73,27 @@ async fn postgres() {
     upgrade_and_roll_back(&server.url(), &[], Some(&server), directory.path()).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a released binary; run tests/support/steps/upgrade"]
+async fn embedded() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("embedded:{}", directory.path().join("data").display());
+    let start = async |binary: &str| start_node(binary, &url, ports::reserve(), directory.path()).await;
+
+    let node = start(&released_binary()).await;
+    let old = client(&node).await;
+    let (topic, subscription) = old.pair().await;
+    old.publish_texts(&topic, &["before"]).await;
+    stop(node);
+
+    let node = start(&binary()).await;
+    client(&node).await.publish_texts(&topic, &["after"]).await;
+    stop(node);
+
+    let node = start(&released_binary()).await;
+    assert_eq!(texts(&client(&node).await.pull(&subscription, 2).await), ["before", "after"]);
+}
+
 async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&Postgres>, directory: &Path) {
     let (released, current) = (released_binary(), binary());
     let start = async |binary: &str, port: u16| start_node(binary, url, port, directory).await;
@@ -82,7 +102,7 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
     let (audit, target) = (Arc::new(Audit::new(&SUBSCRIPTIONS)), Arc::new(Target::create(&api).await));
     let (sparse, straggler) = leave_one_unacknowledged(&api).await;
     let probe = api.create_subscription("pausing", &api.create_topic("pausing").await).await;
-    let released_node = Api::connect(&[nodes[1].address], "upgrade".into(), Transport::Grpc).await;
+    let released_node = client(&nodes[1]).await;
 
     for (direction, binary) in [("upgrade", &current), ("rollback", &released)] {
         let load = Load::paced(&api, &target, &audit, Duration::from_millis(setting("LANDLINE_UPGRADE_PACE_MS", 0) as u64));
@@ -92,7 +112,7 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
             assert!(node.wait(DEADLINE).is_some_and(|status| status.success()));
             *node = start(binary, node.address.port()).await;
             if direction == "upgrade" {
-                let node = Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await;
+                let node = client(node).await;
                 node.ok(deduplicating(&node, &format!("deduplicating-{number}"))).await;
                 node.update_subscription(&probe, &["labels"], |s| label(s, &[PAUSED])).await.unwrap();
                 set_labels(&node, &probe, &[]).await;
@@ -122,7 +142,6 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
     eprintln!("upgraded and rolled back, nothing lost: {}", audit.progress());
 }
 
-/// Both are stored in forms that a release ignores.
 async fn the_release_follows_transfers_and_late_acks(new: &Api, old: &Api) {
     let topic = new.create_topic("jobs").await;
     let subscription = new.create_subscription_with("jobs", &topic, |jobs| jobs.enable_message_ordering = true).await;
@@ -157,11 +176,23 @@ fn spec(binary: &str, url: &str, port: u16, directory: &Path) -> NodeSpec {
 }
 
 async fn start_node(binary: &str, url: &str, port: u16, directory: &Path) -> Node {
-    let node = Node::start(spec(binary, url, port, directory)).unwrap();
-    let api = Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await;
+    ready(Node::start(spec(binary, url, port, directory)).unwrap()).await
+}
+
+async fn ready(node: Node) -> Node {
+    let api = client(&node).await;
     let list = ListTopicsRequest { project: api.parent(), ..Default::default() };
     eventually("the node is ready", DEADLINE, async || api.call(list.clone()).await.is_ok()).await;
     node
+}
+
+async fn client(node: &Node) -> Api {
+    Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await
+}
+
+fn stop(mut node: Node) {
+    node.terminate();
+    assert!(node.wait(DEADLINE).is_some_and(|status| status.success()));
 }
 
 fn setting(name: &str, default: usize) -> usize {

@@ -46,7 +46,6 @@ class ArgoCD(Guide):
         self.share()
         self.follow(CREATE_DATABASE, CREATE_SECRETS)
 
-        # That chart's Application is healthy only when the backup volume is bound.
         self.create_application(LAST_RELEASE)
         wait_for("the nodes", self.pods)
         self.wait_for_rollout()

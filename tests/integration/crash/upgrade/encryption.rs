@@ -1,16 +1,13 @@
-//! A release that cannot decrypt runs beside keys until the first message is encrypted, and never afterwards.
+//! The release and this tree agree on the versions of a key, and read each other's encrypted messages and archives.
 
 use std::{path::Path, process::Command};
 
 use landline::api::proto::pubsub::Topic;
-use tonic::Code;
 
-use super::{DEADLINE, released_binary, spec, start_node};
+use super::{client, ready, released_binary, spec, stop};
 use crate::fixture::{
-    Api, Transport,
-    api::publish_request,
     encryption::{KEY, Keys},
-    message,
+    message::texts,
     node::{Node, binary},
     ports,
     postgres::Postgres,
@@ -22,65 +19,55 @@ use crate::fixture::{
 async fn redis() {
     let directory = tempfile::tempdir().unwrap();
     let server = Redis::start(directory.path());
-    encryption_waits_for_the_upgrade(&server.url(), directory.path()).await;
+    both_releases_encrypt(&server.url(), directory.path()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a released binary; run tests/support/steps/upgrade"]
 async fn postgres() {
     let (directory, server) = (tempfile::tempdir().unwrap(), Postgres::start(""));
-    encryption_waits_for_the_upgrade(&server.url(), directory.path()).await;
+    both_releases_encrypt(&server.url(), directory.path()).await;
 }
 
-async fn client(node: &Node) -> Api {
-    Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await
-}
+async fn both_releases_encrypt(url: &str, directory: &Path) {
+    let (released, current) = (released_binary(), binary());
+    let start = async |binary: &str, url: &str, keys: &Keys| {
+        let port = ports::reserve();
+        let file = directory.join(format!("keys-{port}.json"));
+        keys.write(&file);
 
-fn stop(mut node: Node) {
-    node.terminate();
-    node.wait(DEADLINE).unwrap();
-}
+        let mut with_keys = spec(binary, url, port, directory);
+        with_keys.env.push(("CONNECTORS_GCP_ENCRYPTION_KEYS_FILE".into(), file.display().to_string()));
+        ready(Node::start(with_keys).unwrap()).await
+    };
+    let (first, rotated) = (Keys::one(), Keys::default().with(KEY, 2, &[]));
 
-async fn encryption_waits_for_the_upgrade(url: &str, directory: &Path) {
-    let released = released_binary();
-    let old_node = start_node(&released, url, ports::reserve(), directory).await;
-    let old = client(&old_node).await;
-    let with_key =
-        |id: &str| Topic { name: format!("projects/upgrade/topics/{id}"), kms_key_name: KEY.into(), ..Default::default() };
-    let earlier = old.ok(with_key("earlier")).await.name;
-    let subscription = old.create_subscription("billing", &earlier).await;
+    let (old_node, new_node) = (start(&released, url, &first).await, start(&current, url, &rotated).await);
+    let (old, new) = (client(&old_node).await, client(&new_node).await);
+    let topic = Topic { name: "projects/upgrade/topics/cards".into(), kms_key_name: KEY.into(), ..Default::default() };
+    let topic = old.ok(topic).await.name;
+    let subscription = old.create_subscription("billing", &topic).await;
 
-    let keys = directory.join("keys.json");
-    let mut with_keys = spec(&binary(), url, ports::reserve(), directory);
-    with_keys.env.push(("CONNECTORS_GCP_ENCRYPTION_KEYS_FILE".into(), keys.display().to_string()));
-    Keys::default().write(&keys);
-    let mut node = Node::start(with_keys).unwrap();
-    client(&node).await.publish_texts(&earlier, &["without the key"]).await;
-    assert_eq!(old.take(&subscription).await.text(), "without the key");
-
-    Keys::one().write(&keys);
-    node.restart();
-    let new = client(&node).await;
-    let later = new.ok(with_key("later")).await.name;
-    assert_eq!(new.fails(publish_request(&later, [message("rejected")])).await, Code::FailedPrecondition);
-    new.publish_texts(&earlier, &["beside the release"]).await;
-    assert_eq!(old.take(&subscription).await.text(), "beside the release");
+    // The release encrypts the store's first message only if it knows that the other node can decrypt. It lacks the second version.
+    for (writer, reader, text) in [(&old, &new, "from the release"), (&new, &old, "to the release")] {
+        writer.publish_texts(&topic, &[text]).await;
+        let received = reader.pull(&subscription, 1).await;
+        assert_eq!(texts(&received), [text]);
+        reader.ack(&subscription, &received).await;
+    }
 
     stop(old_node);
-    stop(start_node(&released, url, ports::reserve(), directory).await);
-    node.restart();
-    let new = client(&node).await;
-    new.publish_texts(&earlier, &["encrypted"]).await;
+    new.publish_texts(&topic, &["after the upgrade"]).await;
+    stop(new_node);
 
-    let rejection = Node::start(spec(&released, url, ports::reserve(), directory)).err().unwrap();
-    assert!(rejection.contains("upgrade Landline"), "{rejection}");
+    let (archive, copy) = (directory.join("encrypted.backup"), format!("embedded:{}/restored", directory.display()));
+    for (binary, arguments, url) in [(&current, &["backup", "--out"][..], url), (&released, &["restore"][..], copy.as_str())] {
+        let output = Command::new(binary).args(arguments).arg(&archive).env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
 
-    let archive = directory.join("encrypted.backup");
-    let mut backup = Command::new(binary());
-    assert!(backup.args(["backup", "--out"]).arg(&archive).env("CONNECTORS_GCP_BROKER_URL", url).status().unwrap().success());
-    let mut restore = Command::new(&released);
-    restore.arg("restore").arg(&archive).env("CONNECTORS_GCP_BROKER_URL", format!("embedded:{}/restored", directory.display()));
-    assert!(String::from_utf8_lossy(&restore.output().unwrap().stderr).contains("upgrade Landline"));
-
-    assert_eq!(new.take(&subscription).await.text(), "encrypted");
+    for url in [url, copy.as_str()] {
+        let rolled_back = start(&released, url, &rotated).await;
+        assert_eq!(client(&rolled_back).await.take(&subscription).await.text(), "after the upgrade");
+    }
 }
