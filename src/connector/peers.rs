@@ -290,7 +290,7 @@ impl Peers {
             return Ok(Vec::new());
         }
 
-        let live = Nodes::read(self.broker.as_ref(), &Function::OF_EVERY_NODE).await?;
+        let live = Nodes::read(self.broker.as_ref(), &[Function::Pushing]).await?;
         Ok(others.extract_if(.., |node| !live.contains(&instance(node))).collect())
     }
 

@@ -1,4 +1,4 @@
-//! Rejects a store while a node from before release 0.9.0 is running on it.
+//! Rejects a store while a node from before release 0.10.0 is running on it.
 //!
 //! Such a node renews a heartbeat record every two seconds. The record outlives a node that was killed, so only a renewal counts.
 
@@ -11,10 +11,11 @@ use crate::broker::{EngineError, Record};
 /// In a heartbeat's name, this precedes the node's version.
 pub const VERSION_MARK: &str = "+v";
 /// The major and minor version of the oldest release that can run beside this one.
-const OLDEST_COMPATIBLE: (u32, u32) = (0, 9);
-pub const ADVICE: &str = "a node of release 0.8.0 or earlier is running on this broker, and this release can run only beside \
-    0.9.0 or later; stop all such nodes, or upgrade them to 0.9.0 first";
+const OLDEST_COMPATIBLE: (u32, u32) = (0, 10);
+pub const ADVICE: &str = "a node of release 0.9.0 or earlier is running on this broker, and this release can run only beside \
+    0.10.0 or later; stop all such nodes, or upgrade them to 0.10.0 first";
 
+/// A build without push, which those releases offered, uses the second.
 const HEARTBEAT_PREFIXES: [&str; 2] = ["push-nodes/", "other-nodes/"];
 /// How long those releases make a heartbeat valid.
 const LIFE_MS: u64 = 8000;
@@ -86,13 +87,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_renewed_heartbeat_of_an_older_release_is_rejected() {
-        for name in ["push-nodes/0a", "other-nodes/0a+rate-units", "push-nodes/0a+deduplication+controls+rate-units+v0.8.0"] {
+        for name in ["push-nodes/0a", "other-nodes/0a+rate-units+v0.9.0", "push-nodes/0a+rate-units+v0.9.0"] {
             assert_eq!(check(name, NOW_MS + 7000, 1).await, (Err(rejection()), 0));
             assert_eq!(check(name, NOW_MS + 7000, 0).await, (Ok(()), 7));
             assert_eq!(check(name, NOW_MS - 1, 0).await, (Ok(()), 0));
             assert_eq!(check(name, 2 * NOW_MS, 0).await, (Ok(()), 8), "the store's clock has moved back");
         }
-        for marks in ["+deduplication+controls+rate-units+v0.9.0", "+rate-units+v0.10.1-rc.1+later", "+v1.0.0"] {
+        for marks in ["+rate-units+v0.10.0+pulse", "+v0.10.1-rc.1+later", "+v1.0.0"] {
             assert_eq!(check(&format!("push-nodes/0a{marks}"), NOW_MS + 7000, 1).await, (Ok(()), 0));
         }
     }

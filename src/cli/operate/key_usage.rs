@@ -36,10 +36,7 @@ fn render(usage: &KeyUsage) -> Vec<String> {
     lines.push(match usage.complete_since {
         Some(since) => format!("Uses before {} may be missing.", describe_time(since)),
         None if usage.unreachable_nodes.is_empty() => "A node is starting or stopping, so uses may be missing. Try again.".into(),
-        None => format!(
-            "Uses may be missing, because these nodes did not reply or run release 0.9.0: {}.",
-            usage.unreachable_nodes.join(", ")
-        ),
+        None => format!("Uses may be missing, because these nodes did not reply: {}.", usage.unreachable_nodes.join(", ")),
     });
     lines
 }

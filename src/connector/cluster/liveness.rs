@@ -16,29 +16,22 @@ use crate::broker::{Engine, EngineError, Record, common::older_nodes::VERSION_MA
 /// How long a heartbeat is valid. Some renewals may be lost or late.
 pub(super) const LIFE_MS: u64 = 8000;
 const RENEWAL_POLL: Duration = Duration::from_millis(100);
-/// Release 0.9.0 does not start beside a heartbeat that lacks this.
-const FEATURE_MARK: &str = "+rate-units";
-/// The node renews the [pulse](super::pulse), which releases up to 0.9.0 do not.
+/// Release 0.10.0 takes a node without this for one that cannot decrypt, and keeps neither the pulse nor the use of keys.
 const PULSE_MARK: &str = "+pulse";
 
 /// A role that a node announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Function {
+    /// Every node has this.
     Pushing,
-    /// A node of 0.9.0 that was built without push.
-    NotPushing,
     /// The node has `EXPORTS_FILE`.
     Exporting,
 }
 
 impl Function {
-    /// A server has one of these.
-    pub const OF_EVERY_NODE: [Self; 2] = [Self::Pushing, Self::NotPushing];
-
     pub(super) fn prefix(self) -> &'static str {
         match self {
             Self::Pushing => records::PUSH_NODES,
-            Self::NotPushing => records::OTHER_NODES,
             Self::Exporting => records::EXPORT_NODES,
         }
     }
@@ -50,17 +43,7 @@ pub struct Instance(pub String);
 
 impl Instance {
     pub(super) fn random() -> Self {
-        Self(format!("{:016x}{FEATURE_MARK}{VERSION_MARK}{}{PULSE_MARK}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
-    }
-
-    /// Encryption came in the same release as the pulse.
-    pub fn can_decrypt(&self) -> bool {
-        self.0.contains(PULSE_MARK)
-    }
-
-    /// Release 0.9.0 does not record the use of keys. That began in the same release as the pulse.
-    pub fn keeps_key_uses(&self) -> bool {
-        self.0.contains(PULSE_MARK)
+        Self(format!("{:016x}{VERSION_MARK}{}{PULSE_MARK}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
     }
 
     pub(super) fn record_name(&self, function: Function) -> String {
@@ -141,16 +124,9 @@ impl Nodes {
 
 /// The live nodes, and the last time at which the heartbeat of another expired, or 0. A node that stops deletes its heartbeat.
 pub async fn read_live_and_vanished(broker: &dyn Engine) -> Result<(BTreeSet<Instance>, u64), EngineError> {
-    let heartbeats = read(broker, &Function::OF_EVERY_NODE).await?;
+    let heartbeats = read(broker, &[Function::Pushing]).await?;
     let expired = heartbeats.iter().filter(|heartbeat| heartbeat.state == State::Expired);
     Ok((Nodes::of(&heartbeats).into_instances(), expired.map(|heartbeat| heartbeat.until_ms).max().unwrap_or(0)))
-}
-
-/// When a node that does not renew the pulse last renewed its heartbeat, or 0.
-pub(super) async fn last_renewal_without_pulse(broker: &dyn Engine) -> Result<u64, EngineError> {
-    let mut heartbeats = read(broker, &Function::OF_EVERY_NODE).await?;
-    heartbeats.retain(|heartbeat| heartbeat.state != State::Ahead && !heartbeat.record.name.contains(PULSE_MARK));
-    Ok(heartbeats.iter().map(|heartbeat| heartbeat.until_ms.saturating_sub(LIFE_MS)).max().unwrap_or(0))
 }
 
 pub async fn is_any_exporting(broker: &dyn Engine) -> Result<bool, EngineError> {
@@ -168,7 +144,7 @@ pub async fn is_running(broker: &dyn Engine, is_selected: impl Fn(&Instance) -> 
     loop {
         let asked = Instant::now();
         let mut may_renew = false;
-        let mut heartbeats = read(broker, &Function::OF_EVERY_NODE).await?;
+        let mut heartbeats = read(broker, &[Function::Pushing]).await?;
         heartbeats.retain(|heartbeat| is_selected(&heartbeat.instance()));
 
         for Heartbeat { record, state, .. } in heartbeats {

@@ -249,10 +249,7 @@ impl Membership {
 
     fn is_first(&self, records: &Records) -> bool {
         let Some(own) = records.announced().next() else { return true };
-        let others = self.others.borrow();
-        Function::OF_EVERY_NODE
-            .into_iter()
-            .all(|function| others.with(function).all(|other| (own, &self.instance) < (function, other)))
+        self.others.borrow().with(Function::Pushing).all(|other| (own, &self.instance) < (Function::Pushing, other))
     }
 
     fn set_leader(&self, is_leader: bool) {

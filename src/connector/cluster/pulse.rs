@@ -16,10 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::Mutex, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    liveness,
-    records::{self, ABSENT, PULSE},
-};
+use super::records::{self, ABSENT, PULSE};
 use crate::{
     broker::{
         Engine, EngineError, Kind,
@@ -32,7 +29,7 @@ use crate::{
 const BEAT: Duration = Duration::from_secs(1);
 /// A node does not renew a pulse that another has just renewed.
 const FRESH_MS: u64 = 750;
-/// A longer pause is an outage. Beats can be late, and release 0.9.0 sends a heartbeat only every two seconds.
+/// A longer pause is an outage. Beats can be late.
 const GAP_MS: u64 = 4000;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -184,11 +181,6 @@ impl Pulse {
             self.stored = Stored { served_ms: stored.served_ms.max(self.stored.served_ms), ..stored };
         }
         self.version = version;
-
-        if self.is_shared && (self.stage != Stage::Steady || self.has_gap(self.broker.now_ms())) {
-            let renewed_ms = liveness::last_renewal_without_pulse(self.broker.as_ref()).await?;
-            self.stored.served_ms = self.stored.served_ms.max(renewed_ms);
-        }
 
         // The clock may have been set back.
         self.stored.served_ms = self.stored.served_ms.min(self.broker.now_ms());

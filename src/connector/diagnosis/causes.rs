@@ -348,8 +348,8 @@ causes! {
         }
         ENCRYPTION_KEY_UNSHARED {
             name: "encryption_key_missing",
-            when: "Another running node lacks the topic's key, or runs a release without encryption.",
-            remedy: "Upgrade every node, and give each the same `ENCRYPTION_KEYS_FILE`. Until then, a topic that has never \
+            when: "Another running node lacks the topic's key.",
+            remedy: "Give every node the same `ENCRYPTION_KEYS_FILE`. Until then, a topic that has never \
                      needed a key stores plain text, and any other rejects publishes.",
             metric: "`landline_encryption_rejected_publishes_total`",
         }
@@ -357,7 +357,7 @@ causes! {
             name: "topic_key_unused",
             when: "The topic has a `kms_key_name` from an earlier release, and that key has not been created.",
             remedy: "Create the key with `landline encryption-keys create`, or clear the topic's `kms_key_name`.",
-            see: "[Encrypting messages](encryption.md#upgrades-and-rollbacks)",
+            see: "[Encrypting messages](encryption.md#topics-from-earlier-releases)",
             metric: "None",
         }
         PAUSED {

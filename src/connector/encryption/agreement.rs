@@ -231,11 +231,6 @@ impl Encryption {
         if view.agreement.excludes_older_releases {
             return Ok(());
         }
-        if !view.agreement.nodes.keys().all(Instance::can_decrypt) {
-            return Err(ConnectorError::Key(
-                "Encrypted messages cannot be stored while a node of release 0.9.0 is running. Upgrade all nodes first.".into(),
-            ));
-        }
 
         // If the broker has lost the secret, the keyring is about to write it again.
         let Some(Record { version, body, .. }) = self.broker.get(Kind::System, SECRET).await? else {

@@ -111,8 +111,7 @@ fn missing(key: &str, project: &str) -> ConnectorError {
 
 fn unshared(key: &str) -> ConnectorError {
     ConnectorError::Key(format!(
-        "The encryption key {key} is not available on every node yet. All nodes must have it in ENCRYPTION_KEYS_FILE, and run a \
-         release after 0.9.0."
+        "The encryption key {key} is not available on every node yet. All nodes must have it in ENCRYPTION_KEYS_FILE."
     ))
 }
 

@@ -214,7 +214,7 @@ pub struct History {
 }
 
 impl History {
-    /// The sizes follow the other fields, where release 0.9.0 expects them.
+    /// The sizes follow the other fields, where release 0.10.0 expects them.
     pub fn encode(&self) -> Option<Vec<u8>> {
         postcard::to_stdvec(&(self, &self.sizes)).ok()
     }

@@ -2,8 +2,8 @@
 //!
 //! The record lags behind the nodes, which keeps writes rare. So a reader also asks the running nodes, a node that stops writes
 //! its exact times, and the record lists the nodes that may know more than it has. If one of those disappears, as after a crash,
-//! nothing can be said about the time before. The same holds for a time at which no node kept the record, because a node of
-//! release 0.9.0 may have run then.
+//! nothing can be said about the time before. The same holds for a time at which no node kept the record, because a release
+//! without it may have served the store then.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,13 +54,10 @@ struct Stored {
 
 impl Stored {
     fn follow_nodes(&mut self, own: &Instance, live: &BTreeSet<Instance>, now: u64) {
-        if !self.nodes.contains_key(&own.0) && !live.iter().any(|node| node.keeps_key_uses() && self.nodes.contains_key(&node.0))
-        {
+        if !self.nodes.contains_key(&own.0) && !live.iter().any(|node| self.nodes.contains_key(&node.0)) {
             self.complete_since = self.complete_since.max(now);
         }
-        for node in live.iter().filter(|node| !node.keeps_key_uses()).chain([own]) {
-            self.nodes.entry(node.0.clone()).or_default();
-        }
+        self.nodes.entry(own.0.clone()).or_default();
 
         for (node, missing) in &mut self.nodes {
             *missing = if live.iter().any(|live| live.0 == *node) { None } else { missing.or(Some(now)) };
@@ -115,15 +112,13 @@ impl KeyLedger {
     /// Call before the node serves.
     pub async fn start(broker: Arc<dyn Engine>, peers: Arc<Peers>, uses: Arc<KeyUses>, supervisor: &Supervisor) -> Arc<Self> {
         let _ = peers.key_uses.set(uses.clone());
-        let mut others = peers.membership.watch();
         let ledger = Arc::new(Self { broker, peers, uses, has_stopped: Mutex::new(false) });
         let _ = timeout(WRITE_TIMEOUT, ledger.update(false)).await;
 
         let running = ledger.clone();
         supervisor.spawn_past_drain(async move {
             loop {
-                // A node of 0.9.0 can come and go within one interval.
-                let _ = timeout(INTERVAL, others.changed()).await;
+                tokio::time::sleep(INTERVAL).await;
                 if *running.has_stopped.lock().await {
                     return;
                 }
@@ -190,15 +185,13 @@ impl KeyLedger {
         if !self.broker.capabilities().multiple_nodes {
             return Ok(BTreeSet::from([self.peers.membership.instance.clone()]));
         }
-        Ok(Nodes::read(self.broker.as_ref(), &Function::OF_EVERY_NODE).await?.into_instances())
+        Ok(Nodes::read(self.broker.as_ref(), &[Function::Pushing]).await?.into_instances())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const OLD: &str = "c+rate-units+v0.9.0";
 
     /// Lets the first of the live nodes update the record, and returns since when it is complete.
     fn follow(stored: &mut Stored, live: &[&str], now: u64) -> u64 {
@@ -210,30 +203,28 @@ mod tests {
     #[test]
     fn a_rolling_restart_leaves_no_gap_and_a_full_stop_does() {
         let mut stored = Stored::default();
-        assert_eq!(follow(&mut stored, &["a+pulse"], 10), 10);
-        assert_eq!(follow(&mut stored, &["b+pulse", "a+pulse"], 20), 10);
+        assert_eq!(follow(&mut stored, &["a"], 10), 10);
+        assert_eq!(follow(&mut stored, &["b", "a"], 20), 10);
 
         // A node's heartbeat ends before its last write.
-        assert_eq!(follow(&mut stored, &["b+pulse"], 30), 30);
-        stored.nodes.remove("a+pulse");
-        assert_eq!(follow(&mut stored, &["b+pulse"], 40), 10);
+        assert_eq!(follow(&mut stored, &["b"], 30), 30);
+        stored.nodes.remove("a");
+        assert_eq!(follow(&mut stored, &["b"], 40), 10);
 
-        stored.nodes.remove("b+pulse");
-        assert_eq!(follow(&mut stored, &["d+pulse", OLD], 50), 50);
+        stored.nodes.remove("b");
+        assert_eq!(follow(&mut stored, &["d", "c"], 50), 50);
     }
 
     #[test]
-    fn nothing_is_known_before_a_crashed_or_an_older_node_disappeared() {
-        for other in ["b+pulse", OLD] {
-            let mut stored = Stored::default();
-            follow(&mut stored, &["a+pulse"], 10);
-            follow(&mut stored, &if other == OLD { ["a+pulse", other] } else { [other, "a+pulse"] }, 20);
+    fn nothing_is_known_before_a_crashed_node_disappeared() {
+        let mut stored = Stored::default();
+        follow(&mut stored, &["a"], 10);
+        follow(&mut stored, &["b", "a"], 20);
 
-            for now in [30, 40, 2 * MISSING_SECONDS] {
-                assert_eq!(follow(&mut stored, &["a+pulse"], now), 30, "{other}");
-            }
-            assert_eq!(stored.nodes.len(), 1);
+        for now in [30, 40, 2 * MISSING_SECONDS] {
+            assert_eq!(follow(&mut stored, &["a"], now), 30);
         }
+        assert_eq!(stored.nodes.len(), 1);
     }
 
     #[test]
@@ -261,7 +252,7 @@ mod tests {
         let stored = Stored {
             complete_since: 1_700_000_000,
             last_used: LastUses::from([("key".to_owned(), 1_700_000_100)]),
-            nodes: BTreeMap::from([("a+pulse".to_owned(), None), (OLD.to_owned(), Some(1_700_000_200))]),
+            nodes: BTreeMap::from([("a+pulse".to_owned(), None), ("c+rate-units+v0.9.0".to_owned(), Some(1_700_000_200))]),
         };
         let fixture = std::fs::read_to_string("tests/formats/key-uses.json").unwrap();
         assert_eq!(record::encode(&stored).unwrap(), fixture.trim_end());

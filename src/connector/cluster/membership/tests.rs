@@ -25,7 +25,7 @@ async fn the_list_has_each_node_once_with_its_version_and_functions() {
     let exporting = node.join(Exporting).await;
     let list = async || Vec::from_iter(Nodes::read(broker.as_ref(), &[Pushing, Exporting]).await.unwrap().0);
     assert_eq!(list().await, [(node.instance.clone(), vec![Pushing, Exporting])]);
-    assert!(node.instance.0.contains(concat!("+rate-units+v", env!("CARGO_PKG_VERSION"))));
+    assert!(node.instance.0.ends_with(concat!("+v", env!("CARGO_PKG_VERSION"), "+pulse")));
 
     // As when a role stops, and its last worker does not end.
     drop(exporting);
@@ -49,7 +49,7 @@ async fn a_failed_node_holds_nothing_up_when_the_clock_moves_back() {
     let _pushing = survivor.join(Pushing).await;
     assert!((0..100).all(|number| survivor.owns(Pushing, &format!("s{number}"))));
     timeout(10 * BEAT, survivor.run()).await.unwrap_err();
-    assert_eq!(liveness::read(broker.as_ref(), &Function::OF_EVERY_NODE).await.unwrap().len(), 1);
+    assert_eq!(liveness::read(broker.as_ref(), &[Pushing]).await.unwrap().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,8 +71,8 @@ async fn a_node_follows_only_a_live_node() {
         node.leadership.is_leader()
     };
 
-    let (without_push, _running) = join(&broker, "0+v1", NotPushing).await;
-    assert!(is_leader().await && !without_push.leadership.is_leader());
+    let (only_exporting, _running) = join(&broker, "0+v1", Exporting).await;
+    assert!(is_leader().await && !only_exporting.leadership.is_leader());
 
     join(&broker, "1+v1", Pushing).await;
     assert!(!is_leader().await);

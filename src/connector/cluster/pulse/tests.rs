@@ -90,25 +90,6 @@ async fn a_restart_or_a_freeze_beside_a_serving_node_is_no_outage() {
 }
 
 #[tokio::test]
-async fn a_start_beside_a_node_without_a_pulse_is_no_outage() {
-    let (site, _rolled_back) = Site::start().await;
-    let since_ms = site.pass(600_000);
-    let heartbeat = async |version| {
-        let until_ms = (site.pass(0) + liveness::LIFE_MS).to_string();
-        records::write(site.broker.as_ref(), "push-nodes/0a+rate-units+v0.9.0", version, until_ms.into()).await.unwrap()
-    };
-
-    let version = heartbeat(ABSENT).await;
-    let mut node = site.node().await;
-    site.serve(&mut [&mut node], 2).await;
-    heartbeat(version).await;
-    site.serve(&mut [&mut node], 10).await;
-
-    assert!(node.stage == Stage::Steady);
-    assert!(outages_since(&node, since_ms).is_empty());
-}
-
-#[tokio::test]
 async fn a_stopping_node_is_in_doubt_unless_another_serves() {
     let (site, mut stopping) = Site::start().await;
     let mut other = site.node().await;

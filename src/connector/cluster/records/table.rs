@@ -45,8 +45,6 @@ system_records! {
     EXPORT_STATUS = "export-status/", written_by: "connector::resources::export_status", backed_up: false;
     /// A node's heartbeat.
     PUSH_NODES = "push-nodes/", written_by: "connector::cluster::membership", backed_up: false;
-    /// The heartbeat of a node of release 0.9.0 that was built without push.
-    OTHER_NODES = "other-nodes/", written_by: "connector::cluster::membership", backed_up: false;
     /// The heartbeat of a node that runs exports.
     EXPORT_NODES = "export-nodes/", written_by: "connector::cluster::membership", backed_up: false;
     /// The last time at which a node was serving, and the recent outages.

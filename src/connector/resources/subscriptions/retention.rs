@@ -2,7 +2,7 @@
 //!
 //! Its record has a copy of the topic's period, and the queue is configured from the record. Both are *aligned* after a change of
 //! the subscription or the topic, before a seek that reaches back, and in the janitor's passes. The last two make up for an
-//! interrupted change, and for release 0.9.0, which configures the queue with the subscription's own period.
+//! interrupted change, and for a queue that release 0.9.0 or an earlier one has configured with the subscription's own period.
 
 use std::collections::HashMap;
 
