@@ -84,7 +84,7 @@ fn source() -> String {
 }
 
 /// The library of release 0.1.0, which has no hash in its name.
-pub const UNHASHED: &str = "landline1";
+const UNHASHED: &str = "landline1";
 const HASH_DIGITS: usize = 16;
 
 /// Identifies this build's Lua.

@@ -1,13 +1,9 @@
 //! Which builds of Landline are running on this Redis.
 //!
 //! Besides its notification channel, each node subscribes to `gcp.build:NODE:REVISION:LIBRARY`. A subscription ends with its
-//! process and is visible from every database, as libraries are. A node without one is release 0.1.0.
+//! process and is visible from every database, as libraries are.
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use redis::{Value, cmd};
@@ -17,7 +13,7 @@ use crate::broker::{
     EngineError, Kind,
     common::older_nodes,
     redis::{
-        keys::{self, BUILD_CHANNELS, node_channel},
+        keys::{self, BUILD_CHANNELS},
         library,
     },
 };
@@ -28,19 +24,13 @@ const MAX_HEARTBEATS: usize = 1000;
 /// A library is removed when two checks this far apart find it unused, so a node that reconnects keeps its library.
 const LIBRARY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-fn oldest_library() -> String {
-    library::UNHASHED.to_owned()
-}
-
 /// The channel by which a node of this build identifies itself.
 pub fn build_channel(node: &str) -> String {
     format!("{}{node}:{REVISION}:{}", BUILD_CHANNELS, library::name())
 }
 
-/// The node's ID and its library.
-fn parse_build(channel: &str) -> Option<(String, String)> {
-    let mut parts = channel.strip_prefix(BUILD_CHANNELS)?.split(':');
-    Some((parts.next()?.to_owned(), parts.nth(1)?.to_owned()))
+fn library_of(build_channel: &str) -> Option<String> {
+    build_channel.strip_prefix(BUILD_CHANNELS)?.split(':').nth(2).map(str::to_owned)
 }
 
 fn library_name(description: &Value) -> Option<String> {
@@ -56,34 +46,19 @@ impl Catalog {
         Ok(nodes.iter().map(|node| String::from_utf8_lossy(node).into_owned()).collect())
     }
 
-    /// The library of each live node. A registered node that is disconnected counts as the oldest build.
-    async fn live_libraries(&self) -> Result<Vec<String>, EngineError> {
-        let registered = self.nodes().await?;
-        let mut builds = self.connected_builds().await?;
-        for node in registered {
-            builds.entry(node).or_insert_with(oldest_library);
-        }
-        Ok(builds.into_values().collect())
-    }
-
-    /// The library of each connected node, by its ID.
-    async fn connected_builds(&self) -> Result<HashMap<String, String>, EngineError> {
-        let mut builds = HashMap::new();
+    /// The libraries of this node and of the connected ones.
+    async fn used_libraries(&self) -> Result<HashSet<String>, EngineError> {
+        let mut used = HashSet::from([library::name()]);
         for server in self.executor.shards.masters() {
             let mut list = cmd("PUBSUB");
-            list.arg("CHANNELS").arg("gcp.*");
-            for channel in self.executor.query_server::<Vec<Bytes>>(&server, &list).await? {
-                let channel = String::from_utf8_lossy(&channel);
-                builds.extend(parse_build(&channel));
-                if let Some(node) = channel.strip_prefix(&node_channel("")) {
-                    builds.entry(node.to_owned()).or_insert_with(oldest_library);
-                }
-            }
+            list.arg("CHANNELS").arg(format!("{BUILD_CHANNELS}*"));
+            let channels: Vec<Bytes> = self.executor.query_server(&server, &list).await?;
+            used.extend(channels.iter().filter_map(|channel| library_of(&String::from_utf8_lossy(channel))));
         }
-        Ok(builds)
+        Ok(used)
     }
 
-    /// Fails while a node from before release 0.9.0 is running on this database.
+    /// Fails while a node from before release 0.10.0 is running on this database.
     pub async fn require_no_older_nodes(&self) -> Result<(), EngineError> {
         let now_ms = self.executor.server_ms().await?;
         older_nodes::require_stopped(now_ms, |prefix| self.list(Kind::System, prefix, "", MAX_HEARTBEATS)).await
@@ -91,7 +66,7 @@ impl Catalog {
 
     /// Returns the libraries that no live node uses, after removing those of them that are also in `unused_before`.
     pub async fn remove_unused_libraries(&self, unused_before: &HashSet<String>) -> Result<HashSet<String>, EngineError> {
-        let used: HashSet<String> = self.live_libraries().await?.into_iter().chain([library::name()]).collect();
+        let used = self.used_libraries().await?;
         let mut unused = HashSet::new();
         for server in self.executor.shards.masters() {
             let mut list = cmd("FUNCTION");

@@ -77,7 +77,6 @@ impl Maintenance {
         let node = self.executor.identity.hex();
         let events = keys::events_channel(self.executor.shards.database());
 
-        // The build comes before the node's own channel, or others would take this node for release 0.1.0.
         let names = [build_channel(node), events.clone(), keys::node_channel(node)];
         let mut connection = self.executor.shards.subscribe(&names).await?;
         self.channel.opened.fetch_add(1, Ordering::AcqRel);

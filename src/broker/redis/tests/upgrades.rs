@@ -22,10 +22,8 @@ async fn a_library_is_removed_once_no_node_of_any_database_uses_it() {
         let _: String = server.command(0, &["FUNCTION", "LOAD", &text]);
     }
     let (node, mut expected) = (&rig.broker.node, libraries(&server));
-    let released = listen(&server.url(1), &["gcp.node:aa"]).await;
     let later = listen(&server.url(1), &["gcp.build:bb:99:landline_0123456789abcdef:more", "gcp.node:bb"]).await;
-    assert_eq!(node.catalog.remove_unused_libraries(&expected).await, Ok(HashSet::new()));
-    for (listener, name) in [(released, "landline1"), (later, "landline_0123456789abcdef")] {
+    for (listener, name) in [(None, "landline1"), (Some(later), "landline_0123456789abcdef")] {
         drop(listener);
         eventually("the library is unused", async || {
             node.catalog.remove_unused_libraries(&HashSet::new()).await.unwrap().contains(name)
@@ -48,11 +46,11 @@ async fn assert_rejected_for_an_older_node(url: &str) {
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
-async fn a_node_does_not_start_while_one_of_release_0_8_renews_its_heartbeat() {
+async fn a_node_does_not_start_while_one_of_release_0_9_renews_its_heartbeat() {
     let server = Server::without_sharing();
     let old = quiet_rig(&server, None).await;
     let beat = async |valid_ms: u64| {
-        let name = "push-nodes/0a+deduplication+controls+rate-units+v0.8.0";
+        let name = "push-nodes/0a+rate-units+v0.9.0";
         let stored = old.broker.get(Kind::System, name).await.unwrap();
         let expect = stored.map_or(Expect::Absent, |record| Expect::Version(record.version));
         let body = Some((old.broker.node.executor.server_ms().await.unwrap() + valid_ms).to_string().into());
