@@ -12,8 +12,7 @@ use super::{EncodedMessage, SchemaName};
 pub const MARKER: &str = "landline-mirror";
 /// Marks a Publish request as mirrored. A node that understands the header repeats it in its response.
 pub const MIRROR_HEADER: &str = "x-landline-mirror";
-/// In a Publish request, says that a message's ID and publish time are those of its original. In the response to a mirrored one,
-/// says that the node keeps the schema revision of copies and tells them apart by their originals. Release 0.3.0 does neither.
+/// In a Publish request, says that a message's ID and publish time are those of its original.
 pub const ORIGINALS_HEADER: &str = "x-landline-originals";
 /// Names the only subscription that receives a mirrored Publish request, percent-encoded.
 pub const SUBSCRIPTION_HEADER: &str = "x-landline-subscription";
@@ -133,9 +132,6 @@ pub struct ScheduleSummary {
     pub scheduled: u64,
     /// When the oldest of the other messages was published or became due.
     pub oldest_due_ms: Option<u64>,
-    /// False for release 0.4.0, which delivers a message early if its time lies beyond the retention period.
-    #[serde(default)]
-    pub outlasts_retention: bool,
 }
 
 /// The temporary subscription, or its topic, through which a cutover reads messages that `subscription` would not deliver now.

@@ -22,8 +22,7 @@ use crate::{
         EncodedMessage, SubscriptionName, TopicName,
         access::Permission,
         migration::{
-            AUDIT_HEADER, Audit, AuditPage, MIRROR_HEADER, ORIGINALS_HEADER, Revision, SUBSCRIPTION_HEADER, ScheduleSummary,
-            staging_name,
+            AUDIT_HEADER, Audit, AuditPage, MIRROR_HEADER, Revision, SUBSCRIPTION_HEADER, ScheduleSummary, staging_name,
         },
     },
 };
@@ -53,9 +52,7 @@ pub(super) async fn publish(
         Ok(response) => response.metadata_mut(),
         Err(status) => status.metadata_mut(),
     };
-    for header in [MIRROR_HEADER, ORIGINALS_HEADER] {
-        metadata.insert(header, MetadataValue::from_static("1"));
-    }
+    metadata.insert(MIRROR_HEADER, MetadataValue::from_static("1"));
     result
 }
 
@@ -164,11 +161,7 @@ async fn audit_page(
     let mut schedule = None;
     if audit.until_ms == 0 {
         let backlog = connector.operations.backlog(name).await?;
-        schedule = Some(ScheduleSummary {
-            scheduled: backlog.scheduled,
-            oldest_due_ms: backlog.stats.oldest_unacked_ms,
-            outlasts_retention: true,
-        });
+        schedule = Some(ScheduleSummary { scheduled: backlog.scheduled, oldest_due_ms: backlog.stats.oldest_unacked_ms });
     }
     Ok(AuditPage { found: found.len() as u64, next, revisions: Some(revisions), schedule })
 }
