@@ -8,7 +8,7 @@ use super::{decode, encode};
 use crate::broker::{Change, Engine, EngineError, Expect, Record};
 
 /// Fields of earlier releases that are read, but never written.
-const RETIRED: [&str; 1] = ["retention_guard"];
+const RETIRED: [&str; 2] = ["retention_guard", "later_purges"];
 
 /// Adds the stored record's unknown fields to an update. `T` is the type of the record's resource.
 pub(crate) async fn preserve_unknown_fields<T: Serialize + DeserializeOwned>(

@@ -21,8 +21,9 @@ pub(super) fn before(published_ms: u64) -> Range<Position> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ceiling {
     pub published_before_ms: u64,
-    /// Includes the messages of that very publish time with lower IDs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Includes the messages of that very publish time with lower IDs. It is written even as null: an update keeps the fields that
+    /// are not written by their index in a list, and would move this one from a stored marker to a ceiling.
+    #[serde(default)]
     pub before_id: Option<u64>,
     pub latest_ms: u64,
 }
@@ -39,17 +40,17 @@ impl Ceiling {
 
 /// Ascending by position. Each ceiling begins where the previous one ends, and has the greatest time if its range is exempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredPurges", into = "StoredPurges")]
-pub(super) struct Purges(Vec<Ceiling>);
+#[serde(from = "StoredPurges")]
+pub(super) struct Purges {
+    #[serde(rename = "purges")]
+    ceilings: Vec<Ceiling>,
+}
 
-/// Release 0.6.0 would extend a ceiling over an exempt range. It knows only `purges`, which ascend in both times, and preserves
-/// `later_purges` unread. Those are valid while `purges` ends with a marker that covers no message. A purge by that release appends
-/// to the marker, and a replay that undoes any ceiling removes it.
-#[derive(Default, Serialize, Deserialize)]
+/// A record can continue the list in `later_purges`. Those are valid only while `purges` ends with a marker that covers no message.
+#[derive(Default, Deserialize)]
 #[serde(default)]
 struct StoredPurges {
     purges: Vec<Ceiling>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     later_purges: Vec<Ceiling>,
 }
 
@@ -61,21 +62,7 @@ impl From<StoredPurges> for Purges {
         }
 
         purges.retain(|purge| !is_marker(purge));
-        Self(purges)
-    }
-}
-
-impl From<Purges> for StoredPurges {
-    fn from(all: Purges) -> Self {
-        let marker = all.last_ms().map(|last_ms| Ceiling::new((0, 0), last_ms));
-        let Purges(mut purges) = all;
-
-        let ascends =
-            |at: usize| purges[at].latest_ms < u64::MAX && (at == 0 || purges[at - 1].latest_ms <= purges[at].latest_ms);
-        let known = (0..purges.len()).take_while(|at| ascends(*at)).count();
-        let later_purges = purges.split_off(known);
-        purges.extend(marker.filter(|_| !later_purges.is_empty()));
-        Self { purges, later_purges }
+        Self { ceilings: purges }
     }
 }
 
@@ -86,69 +73,69 @@ impl Purges {
 
     /// The ceilings of a range of messages.
     pub fn within(&self, range: Range<Position>) -> impl Iterator<Item = u64> + Clone {
-        let last = self.0.partition_point(|purge| purge.end() < range.end);
+        let last = self.ceilings.partition_point(|purge| purge.end() < range.end);
         (self.index(range.start)..=last).map(|at| self.latest_ms(at))
     }
 
     /// The position from which no message has a ceiling.
     pub fn end(&self) -> Position {
-        self.0.last().map_or((0, 0), Ceiling::end)
+        self.ceilings.last().map_or((0, 0), Ceiling::end)
     }
 
     /// The time of the most recent purge.
     pub fn last_ms(&self) -> Option<u64> {
-        self.0.iter().map(|purge| purge.latest_ms).filter(|ms| *ms < u64::MAX).max()
+        self.ceilings.iter().map(|purge| purge.latest_ms).filter(|ms| *ms < u64::MAX).max()
     }
 
     /// Changes the ceilings of a range of messages.
     pub fn update(&mut self, range: Range<Position>, change: impl Fn(u64) -> u64) {
         let first = self.split_at(range.start);
         let end = self.split_at(range.end);
-        for purge in &mut self.0[first..end] {
+        for purge in &mut self.ceilings[first..end] {
             purge.latest_ms = change(purge.latest_ms);
         }
 
-        self.0.dedup_by(|next, previous| {
+        self.ceilings.dedup_by(|next, previous| {
             let is_same = next.latest_ms == previous.latest_ms;
             if is_same {
                 *previous = *next;
             }
             is_same
         });
-        self.0.pop_if(|last| last.latest_ms == u64::MAX);
+        self.ceilings.pop_if(|last| last.latest_ms == u64::MAX);
     }
 
     /// Joins ceilings of similar age. Dropping the oldest would move its messages forward with each purge, so that they
     /// never expire.
     pub fn shrink(&mut self, now_ms: u64) {
-        while self.0.len() > MAX_CEILINGS {
+        while self.ceilings.len() > MAX_CEILINGS {
             let age_ratio = |neighbors: &[Ceiling]| {
                 let ages = || neighbors.iter().map(|purge| now_ms.saturating_sub(purge.latest_ms) + 1);
                 1000 * ages().max().unwrap_or(1) / ages().min().unwrap_or(1)
             };
-            let at = (1..self.0.len() - 1).min_by_key(|at| age_ratio(&self.0[at - 1..=at + 1])).unwrap_or(0);
+            let at = (1..self.ceilings.len() - 1).min_by_key(|at| age_ratio(&self.ceilings[at - 1..=at + 1])).unwrap_or(0);
 
-            let removed = self.0.remove(at);
-            self.0[at].latest_ms = self.0[at].latest_ms.max(removed.latest_ms);
+            let removed = self.ceilings.remove(at);
+            self.ceilings[at].latest_ms = self.ceilings[at].latest_ms.max(removed.latest_ms);
         }
     }
 
     fn latest_ms(&self, index: usize) -> u64 {
-        self.0.get(index).map_or(u64::MAX, |purge| purge.latest_ms)
+        self.ceilings.get(index).map_or(u64::MAX, |purge| purge.latest_ms)
     }
 
     fn index(&self, position: Position) -> usize {
-        self.0.partition_point(|purge| purge.end() <= position)
+        self.ceilings.partition_point(|purge| purge.end() <= position)
     }
 
     /// Makes a ceiling end at a position, and returns the index of the next one.
     fn split_at(&mut self, position: Position) -> usize {
         let at = self.index(position);
-        if position == self.0[..at].last().map_or((0, 0), Ceiling::end) {
+        if position == self.ceilings[..at].last().map_or((0, 0), Ceiling::end) {
             return at;
         }
 
-        self.0.insert(at, Ceiling::new(position, self.latest_ms(at)));
+        self.ceilings.insert(at, Ceiling::new(position, self.latest_ms(at)));
         at + 1
     }
 }
@@ -185,7 +172,7 @@ mod tests {
             purges.shrink(time_ms);
         }
 
-        assert_eq!(purges.0.len(), MAX_CEILINGS);
+        assert_eq!(purges.ceilings.len(), MAX_CEILINGS);
         for time_ms in 1..=1000 {
             let age_ms = 1000 - time_ms;
             assert!((age_ms / 2..=age_ms).contains(&(1000 - purges.at((time_ms - 1, 1)))), "{time_ms}");

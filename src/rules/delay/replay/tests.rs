@@ -19,7 +19,13 @@ fn a_stored_intent_and_an_exempt_range_keep_their_meaning() {
     assert_eq!(history.bounds_of(1000, false, 9000), 1000..=u64::MAX);
 
     let written = |history: &ReplayHistory| serde_json::to_value(history).unwrap();
-    assert_eq!(written(&history)["purges"], serde_json::from_str::<Value>(stored).unwrap()["purges"]);
+    let ceilings = json!([
+        {"published_before_ms": 1000, "before_id": 7, "latest_ms": 2000},
+        {"published_before_ms": 1000, "before_id": 8, "latest_ms": u64::MAX},
+        {"published_before_ms": 2000, "before_id": null, "latest_ms": 2000},
+    ]);
+    assert_eq!(written(&history)["purges"], ceilings);
+    assert_eq!(serde_json::from_value::<ReplayHistory>(written(&history)).unwrap(), history);
 
     history.set_ceilings(history.intent.unwrap());
     assert_eq!(due_ms(&history, 9000), [2000, 2999, 2000]);
@@ -28,7 +34,7 @@ fn a_stored_intent_and_an_exempt_range_keep_their_meaning() {
 }
 
 #[test]
-fn a_seek_by_release_0_6_ends_the_ceilings_that_it_does_not_know() {
+fn later_purges_apply_only_after_a_marker() {
     let mut stored: Value = serde_json::from_str(include_str!("../../../../tests/formats/replay-history-intent.json")).unwrap();
     let after_replay = json!([]);
     let after_purge = json!([{"published_before_ms": 0, "latest_ms": 2000}, {"published_before_ms": 3000, "latest_ms": 3000}]);
