@@ -15,7 +15,7 @@ use super::{
 };
 use crate::broker::EngineError;
 
-/// The newest format.
+/// The newest format, in which every checkpoint is written.
 pub(super) const FORMAT: u32 = 5;
 /// Bytes of index pages in one record, not counting their copies.
 const PAGE_BATCH_BYTES: usize = 256 << 10;
@@ -138,24 +138,21 @@ pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>, free
     };
     log.preempt().await;
     if let Some((headroom, (stored, keys))) = headroom.zip(stored) {
-        let (format, body) = stored.encode(&keys).map_err(|e| EngineError::Unavailable(e.to_string()))?;
-        let has_keys = !keys.is_empty();
+        let body = stored.encode(&keys).map_err(|e| EngineError::Unavailable(e.to_string()))?;
         drop((stored, keys));
         log.durable(written.position).await?;
         // The checkpoint will be on the disk, and says how far the log goes.
         log.sync_files()?;
         written.bytes = body.len() as u64;
-        let replace = |directory: &Path| checkpoint_file::replace(log.volume(), directory, format, written.position, &body);
+        let replace = |directory: &Path| checkpoint_file::replace(log.volume(), directory, FORMAT, written.position, &body);
         let mut result = headroom.with_space(log, written.bytes, replace, || frees && take_log_space(shared, written.bytes, 2));
         if frees && result.as_ref().is_err_and(is_full) {
             let replace =
-                |directory: &Path| checkpoint_file::replace_with_one(log.volume(), directory, format, written.position, &body);
+                |directory: &Path| checkpoint_file::replace_with_one(log.volume(), directory, FORMAT, written.position, &body);
             result = headroom.with_space(log, written.bytes, replace, || take_log_space(shared, written.bytes, 1));
             written.lacks_copy = true;
         }
         result.map_err(|e| EngineError::Full(format!("checkpoint: {e}")))?;
-
-        shared.state.lock().keys.in_checkpoint = has_keys;
         log.preempt().await;
     }
     log.trim(written.position, &|segment| live.contains_key(&segment));

@@ -79,19 +79,12 @@ pub fn decode_record(header: &[u8]) -> Result<(Op, Option<Recorded>), LogError> 
 pub struct KeyStore {
     topics: BTreeMap<u64, Window>,
     count: u64,
-    /// Whether the latest checkpoint has keys.
-    pub in_checkpoint: bool,
 }
 
 impl KeyStore {
     /// The keys in memory, including expired ones that have not been removed yet.
     pub fn count(&self) -> u64 {
         self.count
-    }
-
-    /// Whether the latest checkpoint has keys although all are gone. The next one is in format 2 again.
-    pub fn is_checkpoint_obsolete(&self) -> bool {
-        self.in_checkpoint && self.topics.is_empty()
     }
 
     /// The messages that are duplicates, by index, with the IDs of their first copies.

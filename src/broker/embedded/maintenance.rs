@@ -172,7 +172,7 @@ impl Maintenance {
             self.steps_until_survey = if compacted == Ok(true) { 1 } else { SURVEY_STEPS };
             self.live = live;
         }
-        if overdue || must_write_pages || freeable || compacted == Ok(true) || shared.state.lock().keys.is_checkpoint_obsolete() {
+        if overdue || must_write_pages || freeable || compacted == Ok(true) {
             self.checkpoint(shared).await?;
         }
         compacted

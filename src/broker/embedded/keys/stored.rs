@@ -40,13 +40,9 @@ enum Content {
 }
 
 impl StoredKeys {
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Reads the pages. One without a readable copy is reported and left out, which loses no message.
     pub fn load(self, volume: &Volume, directory: &Path) -> Result<KeyStore, LogError> {
-        let mut store = KeyStore { in_checkpoint: !self.is_empty(), ..KeyStore::default() };
+        let mut store = KeyStore::default();
         for (topic, pages) in self.0 {
             let mut window = Window::default();
             for StoredPage { base_id, base_ms, from, content } in pages {

@@ -51,14 +51,9 @@ impl StoredState {
         }
     }
 
-    /// The format and body of a checkpoint. It is the oldest format that can hold the state; release 0.2.0 reads format 2.
-    pub fn encode(&self, keys: &StoredKeys) -> postcard::Result<(u32, Vec<u8>)> {
-        Ok(match (keys.is_empty(), self.packed.is_empty()) {
-            _ if !self.deferred.is_empty() => (5, postcard::to_allocvec(&(self, keys, &self.packed, &self.deferred))?),
-            (true, true) => (2, postcard::to_allocvec(self)?),
-            (false, true) => (3, postcard::to_allocvec(&(self, keys))?),
-            (_, false) => (4, postcard::to_allocvec(&(self, keys, &self.packed))?),
-        })
+    /// The body of a checkpoint of the newest format.
+    pub fn encode(&self, keys: &StoredKeys) -> postcard::Result<Vec<u8>> {
+        postcard::to_allocvec(&(self, keys, &self.packed, &self.deferred))
     }
 }
 

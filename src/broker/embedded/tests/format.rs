@@ -66,6 +66,17 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat() + "\n"
 }
 
+/// The body of a checkpoint in an earlier format, which must decode to the same state. Each later format appends one part, which is a
+/// zero byte if it is empty.
+fn body_in_format(format: u32, state: &mut State) -> Vec<u8> {
+    let newest = state.store().encode(&state.keys.store()).unwrap();
+    let body = newest.strip_suffix(&vec![0; (checkpoint::FORMAT - format) as usize][..]).unwrap();
+
+    let (stored, keys) = StoredState::decode(format, body).unwrap();
+    assert_eq!(stored.encode(&keys).unwrap(), newest);
+    body.to_vec()
+}
+
 #[test]
 fn a_restore_record_has_the_bytes_of_format_2() {
     use crate::broker::{
@@ -90,10 +101,8 @@ fn records_and_checkpoints_have_the_bytes_of_format_2() {
     state.store();
     let [(id, page)] = &state.index.unwritten()[..] else { panic!("one page is too large to stay inline") };
     state.index.written(*id, page, [100, 200].map(|offset| Location { segment: 19, offset, length: 96 }));
-    let (format, body) = state.store().encode(&state.keys.store()).unwrap();
-    lines.extend(body.chunks(48).map(hex));
-    assert_eq!((format, &lines[..]), (2, include_str!("format2.hex")));
-    assert_eq!(postcard::to_allocvec(&StoredState::decode(2, &body).unwrap().0).unwrap(), body);
+    lines.extend(body_in_format(2, &mut state).chunks(48).map(hex));
+    assert_eq!(lines, include_str!("format2.hex"));
 }
 
 #[test]
@@ -113,11 +122,8 @@ fn keys_have_the_bytes_of_format_3() {
     let [(id, page)] = &state.keys.unwritten()[..] else { panic!("one page is complete") };
     lines += &hex(&postcard::to_allocvec(page).unwrap());
     state.keys.written(*id, [100, 200].map(|offset| Location { segment: 19, offset, length: 96 }));
-    let (format, body) = state.store().encode(&state.keys.store()).unwrap();
-    lines.extend(body.chunks(48).map(hex));
-    assert_eq!((format, &lines[..]), (3, include_str!("format3.hex")));
-    let (stored, keys) = StoredState::decode(3, &body).unwrap();
-    assert_eq!(stored.encode(&keys).unwrap().1, body);
+    lines.extend(body_in_format(3, &mut state).chunks(48).map(hex));
+    assert_eq!(lines, include_str!("format3.hex"));
 }
 
 #[test]
@@ -141,13 +147,13 @@ fn packed_messages_have_the_bytes_of_format_4() {
         state.replay(op, &[Location { segment: 1, offset: 100, length: 20 }; 6]).unwrap();
     }
     let (stored, keys) = (state.store(), state.keys.store());
-    let (format, body) = stored.encode(&keys).unwrap();
+    let body = body_in_format(4, &mut state);
     let packed = body.strip_prefix(&postcard::to_allocvec(&(&stored, &keys)).unwrap()[..]).unwrap();
     // Queue 2. Key 11 has two messages in 2..5, in block 0. Messages 3 and 5 were nacked once, and wait until 6,000 ms.
     let golden = ["0102", "010b", "0205", "010000000101", "02", "01", "00f02e010101", "28000000000000000000000000000000", "\n"];
-    assert_eq!((format, hex(packed)), (4, golden.concat()));
+    assert_eq!(hex(packed), golden.concat());
     let (stored, keys) = StoredState::decode(4, &body).unwrap();
-    assert_eq!(State::load(stored).store().encode(&keys).unwrap().1, body);
+    assert_eq!(State::load(stored).store().encode(&keys).unwrap(), [&body[..], &[0]].concat());
 }
 
 #[test]
@@ -173,13 +179,13 @@ fn deferred_messages_have_the_bytes_of_format_5() {
         state.replay(op, &[Location { segment: 1, offset: 100, length: 20 }; 2]).unwrap();
     }
     let (stored, keys) = (state.store(), state.keys.store());
-    let (format, body) = stored.encode(&keys).unwrap();
+    let body = stored.encode(&keys).unwrap();
     let deferred = body.strip_prefix(&postcard::to_allocvec(&(&stored, &keys, 0u8)).unwrap()[..]).unwrap();
     // Queue 2. Block 0 has message 1 with its own time and no group, and wakes at 6,000 ms. None has woken. Key 11 is deferred.
     let golden = ["0102", "0100", "018180f702", "00", "01f02e00", "01", "0000", "010b", "\n"];
-    assert_eq!((format, hex(deferred)), (5, golden.concat()));
+    assert_eq!((checkpoint::FORMAT, hex(deferred)), (5, golden.concat()));
     let (stored, keys) = StoredState::decode(5, &body).unwrap();
-    assert_eq!(State::load(stored).store().encode(&keys).unwrap().1, body);
+    assert_eq!(State::load(stored).store().encode(&keys).unwrap(), body);
 }
 
 #[test]

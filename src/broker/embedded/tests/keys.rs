@@ -102,21 +102,18 @@ async fn keys_survive_compaction_while_the_next_segment_is_not_ready() {
 }
 
 #[tokio::test]
-async fn an_idle_topic_releases_its_keys_and_returns_to_format_2() {
+async fn an_idle_topic_releases_its_keys_and_their_segments() {
     let directory = tempfile::tempdir().unwrap();
     let rig = Rig::on_disk(directory.path()).await;
-    rig.checkpoint();
-    assert_eq!(checkpoint_of(directory.path()).format, 2);
     publish(&rig, 0..10_000).await;
     rig.checkpoint_with_pages_logged();
     let (first_segment, shared) = (logged(&rig)[0][0].segment, &rig.broker.shared);
-    assert_eq!(checkpoint_of(directory.path()).format, 3);
     assert!(first_segment < shared.log.current_segment());
     rig.pass(WINDOW_MS);
     for _ in 0..6 {
         shared.log.block_on(maintenance::step(shared)).unwrap();
     }
-    assert_eq!((shared.state.lock().keys.count(), checkpoint_of(directory.path()).format), (0, 2));
+    assert_eq!(shared.state.lock().keys.count(), 0);
     assert!(!shared.log.segments().contains(&first_segment));
 }
 
