@@ -20,8 +20,10 @@ const LIFETIME_MS: u64 = 7 * 86_400_000;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
-    /// For the command of release 0.6.0: a hash of the subscriptions that receive messages, and how many those have received.
+    /// Release 0.10.0 requires these two: a hash of the subscriptions that receive messages, and how many those have received.
+    #[serde(default)]
     targets: u64,
+    #[serde(default)]
     messages: u64,
     updated_ms: u64,
     #[serde(default)]
@@ -159,6 +161,11 @@ mod tests {
     fn a_checkpoint_matches_its_fixture() {
         let stored = std::fs::read_to_string("tests/formats/restore-progress.json").unwrap();
         assert_eq!(record::encode(&read(&stored)).unwrap(), stored.trim_end());
+    }
+
+    #[test]
+    fn a_checkpoint_needs_no_totals() {
+        assert_eq!(read(r#"{"format":1,"resource":{"updated_ms":1}}"#).updated_ms, 1);
     }
 
     #[test]
