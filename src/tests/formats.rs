@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use self::store::{EVERYTHING, PUSH_KEYS, Server, Store, includes, recordings, text};
+use self::store::{ENCRYPTION_KEYS, EVERYTHING, PUSH_KEYS, Server, Store, includes, recordings, text};
 use super::wait::{self, SOON, eventually};
 use crate::{
     Node,
@@ -33,8 +33,9 @@ use crate::{
         engine::verification::Mode,
         redis,
     },
-    connector::{Connector, record, resources::catalog::queue_ref},
-    model,
+    connector::{Connector, NodeParts, record, resources::catalog::queue_ref},
+    model::{self, encryption::EncryptionKeys},
+    recovery::relocate,
     sinks::push::Issuer,
 };
 
@@ -44,8 +45,11 @@ struct InProcess {
 }
 
 impl InProcess {
-    async fn start(broker: Arc<dyn Engine>) -> Self {
-        let connector = Connector::start(broker, Default::default(), Default::default()).await.unwrap();
+    async fn start(broker: Arc<dyn Engine>, directory: &Path) -> Self {
+        let keys = std::fs::read_to_string(directory.join(ENCRYPTION_KEYS));
+        let encryption_keys = keys.map(|text| EncryptionKeys::parse(&text).unwrap()).unwrap_or_default();
+        let parts = NodeParts { encryption_keys, ..Default::default() };
+        let connector = Connector::start(broker, Default::default(), parts).await.unwrap();
 
         let gate = grpc::Gate::new(Guard::off(connector.clone()).unwrap());
         let routes = Routes::new(grpc::publisher(connector.clone(), gate.clone()))
@@ -94,7 +98,7 @@ async fn open(directory: &Path, redis_url: Option<&str>) -> Store<InProcess> {
                 Embedded::start_on(&Volume::os(), options, Clock::Manual(clock)).unwrap()
             }
         };
-        InProcess::start(broker).await
+        InProcess::start(broker, directory).await
     })
     .await
 }
@@ -187,6 +191,38 @@ async fn delayed_messages_in_a_redis_dump_arrive_at_their_time() {
     for directory in recordings("redis-rescheduled") {
         let server = redis_from_dump(directory.path()).await;
         open(directory.path(), Some(&server.url())).await.check_rescheduled().await;
+    }
+}
+
+#[tokio::test]
+async fn encrypted_messages_in_a_data_directory_are_decrypted() {
+    for directory in recordings("embedded-encrypted") {
+        let store = open(directory.path(), None).await;
+        assert_eq!(read_record(store.server.broker(), Kind::System, "secret").await.0["format"], 2);
+        store.check_encrypted().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn encrypted_messages_in_a_redis_dump_are_decrypted() {
+    for directory in recordings("redis-encrypted") {
+        let server = redis_from_dump(directory.path()).await;
+        needs_no_repair(&server.url()).await;
+        open(directory.path(), Some(&server.url())).await.check_encrypted().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_moved_directory_stays_sealed_and_its_target_has_the_messages() {
+    for directory in recordings("embedded-sealed") {
+        let source: Arc<dyn Engine> = Embedded::open(&directory.path().join("source"), Durability::None).unwrap();
+        let error = Connector::start(source.clone(), Default::default(), Default::default()).await.err().unwrap().to_string();
+        assert!(error.contains("has moved this directory's data"), "{error}");
+
+        let target = open(directory.path(), None).await;
+        assert!(relocate(source, target.server.broker(), false).await.unwrap().is_none(), "the move is complete");
+        target.delivers("backlog", "a1 a2").await;
     }
 }
 
@@ -295,7 +331,8 @@ async fn a_redis_dump_remembers_how_long_leases_were_kept_in_doubt() {
         // Nobody tells this engine of outages, so it stays in doubt.
         let store = Store::start(directory.path(), async |clock| {
             let options = redis::Options { set_clock: Some(clock), expects_service: true, ..Default::default() };
-            InProcess::start(redis::Redis::start_if_durable(server.url().as_str().into(), options).await.unwrap()).await
+            let broker = redis::Redis::start_if_durable(server.url().as_str().into(), options).await.unwrap();
+            InProcess::start(broker, directory.path()).await
         })
         .await;
 

@@ -61,8 +61,9 @@ class RecordedInit(unittest.TestCase):
         return Path(self.enterContext(tempfile.TemporaryDirectory()))
 
     def recordings(self, platform: str) -> Iterator[Path]:
-        """Unpacks the directory of each release."""
-        archives = sorted(ROOT.glob(f"tests/formats/*/init-{platform}.tar.gz"))
+        """Unpacks the directories of each release."""
+        names = f"init-{platform}", f"init-{platform}-encrypted"
+        archives = sorted(archive for name in names for archive in ROOT.glob(f"tests/formats/*/{name}.tar.gz"))
         self.assertTrue(archives)
 
         for archive in archives:

@@ -4,8 +4,8 @@
     tests/formats/record.py BINARY DIRECTORY [STORE]...
 
 Each archive holds a store and `expected.json`, the responses that the binary gave while it wrote that store.
-tests/integration/formats.rs opens the archives with the clock set to the time of the recording.
-The store `backup` is archive-1.backup, restored and backed up again by the binary; tests/integration/backup.rs opens it.
+src/tests/formats.rs and tests/integration/brokers/formats.rs open the archives with the clock set to the time of the recording.
+The store `backup` is archive-1.backup, restored and backed up again by the binary; tests/integration/recovery/backup.rs opens it.
 The stores `init-*` are directories that `landline init` wrote; tests/deploy/test_recorded_init.py uses them.
 Never record over an existing archive: add a directory for the new format.
 """
@@ -31,19 +31,22 @@ from support.postgres_server import program
 
 Json = dict[str, Any]
 PROJECT = "projects/shop"
+KEY = f"{PROJECT}/locations/global/keyRings/landline/cryptoKeys/orders"
 EMBEDDED = ["embedded-stopped", "embedded-killed", "embedded-restarted", "embedded-deduplication", "embedded-packed"]
 DELAYED = ["embedded-delayed", "redis-delayed", "postgres-delayed"]
 RESCHEDULED = ["embedded-rescheduled", "redis-rescheduled"]
 UNDO = ["embedded-undo", "redis-undo"]
-OTHERS = ["embedded-tenants", "embedded-restored", "embedded-moved", "embedded-expiring"]
+ENCRYPTED = ["embedded-encrypted", "redis-encrypted", "postgres-encrypted"]
+OTHERS = ["embedded-tenants", "embedded-restored", "embedded-moved", "embedded-expiring", "embedded-sealed"]
 REDIS_FIELDS = ["redis-overtaken", "redis-in-doubt"]
 INIT = {
     "init-host": "host --name pubsub.shop.example",
+    "init-host-encrypted": "host --name pubsub.shop.example --encrypt",
     "init-kubernetes-embedded": "kubernetes --namespace queues",
     "init-kubernetes": "kubernetes --namespace queues --image registry.example/landline --service-ip 10.96.0.11"
     " --postgres db1:5432,db2:5433",
 }
-STORES = [*EMBEDDED, *DELAYED, *RESCHEDULED, *UNDO, *OTHERS, *REDIS_FIELDS, *INIT]
+STORES = [*EMBEDDED, *DELAYED, *RESCHEDULED, *UNDO, *ENCRYPTED, *OTHERS, *REDIS_FIELDS, *INIT]
 STORES += ["redis", "redis-cluster", "postgres", "backup", "keys"]
 # The ranges that `redis-cli --cluster create` gives to three primaries.
 SLOTS = [(0, 5460), (5461, 10922), (10923, 16383)]
@@ -329,6 +332,49 @@ def record_in_doubt(node: Recorder, redis: RedisProcess) -> None:
     node.stop(signal.SIGKILL)
 
 
+def record_encrypted(binary: str, node: Recorder, work: Path) -> None:
+    """Leaves a message in plain text, and one for each of three versions of a key. The first version is destroyed."""
+    node.settings["ENCRYPTION_KEYS_FILE"] = str(work / "encryption-keys.yaml")
+
+    def change_key(command: str, *options: str) -> None:
+        node.stop(signal.SIGTERM)
+        file = f"--set=ENCRYPTION_KEYS_FILE={node.settings['ENCRYPTION_KEYS_FILE']}"
+        subprocess.run([binary, "encryption-keys", command, KEY, file, *options], check=True)
+        node.start()
+
+    node.call("PUT", "topics/orders", {})
+    for name in ("witness", "backlog"):
+        node.subscribe(name, "orders")
+    node.publish("orders", ["plain"])
+
+    change_key("create", "--project=shop")
+    node.call("PATCH", "topics/orders", {"topic": {"kmsKeyName": KEY}, "updateMask": "kmsKeyName"})
+    node.publish("orders", ["version1"])
+    for text in ("version2", "version3"):
+        change_key("rotate")
+        node.publish("orders", [text])
+
+    for received in node.pull("witness", 4):
+        node.expected["messages"][received["message"]["attributes"]["text"]] = received["message"]
+    node.call("DELETE", "subscriptions/witness")
+    change_key("destroy", "--version=1", "--yes")
+
+
+def record_sealed(binary: str, work: Path) -> None:
+    """Leaves the directory `source`, which `landline move` has sealed, and its data in the directory `data`."""
+    node = Recorder(binary, f"embedded:{work / 'source'}")
+    try:
+        node.call("PUT", "topics/orders", {})
+        node.subscribe("backlog", "orders")
+        node.publish("orders", ["a1", "a2"])
+    finally:
+        node.stop(signal.SIGTERM)
+
+    settings = [f"--set=MOVE_FROM={work / 'source'}", f"--set=BROKER_URL=embedded:{work / 'data'}"]
+    subprocess.run([binary, "move", *settings], check=True)
+    (work / "expected.json").write_text(json.dumps({**node.expected, "now_ms": time.time_ns() // 1_000_000}, indent=1))
+
+
 def move_backlog(node: Recorder) -> None:
     """Leaves a snapshot and a subscription with the field `sources`."""
     node.call("PUT", "snapshots/moving", {"subscription": f"{PROJECT}/subscriptions/first"})
@@ -389,6 +435,8 @@ def record_broker(binary: str, store: str, work: Path) -> None:
             record_in_doubt(node, redis)
         elif store in UNDO:
             record_undo(node)
+        elif store in ENCRYPTED:
+            record_encrypted(binary, node, work)
         elif store in DELAYED:
             record_delayed(node)
         elif store in RESCHEDULED:
@@ -403,7 +451,7 @@ def record_broker(binary: str, store: str, work: Path) -> None:
         if store == "postgres":
             fill_outbox(database, node)
         if store.startswith("redis"):
-            if store not in REDIS_FIELDS:
+            if store not in REDIS_FIELDS + ENCRYPTED:
                 time.sleep(8)  # for compaction
             node.stop(signal.SIGKILL)
             assert redis.ask("SAVE").startswith("+OK")
@@ -490,6 +538,8 @@ def main() -> None:
                 record_cluster(binary, Path(work))
             elif store in ("embedded-restored", "embedded-moved"):
                 record_restored(binary, store, Path(work))
+            elif store == "embedded-sealed":
+                record_sealed(binary, Path(work))
             elif store == "embedded-packed":
                 record_packed(binary, Path(work))
             else:

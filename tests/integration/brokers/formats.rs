@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 pub use self::store::recordings;
-use self::store::{PUSH_KEYS, Server, Store};
+use self::store::{ENCRYPTION_KEYS, PUSH_KEYS, Server, Store};
 use crate::fixture::{
     self, Backend, Fixture, eventually,
     keys::KeyFile,
@@ -62,8 +62,10 @@ async fn on_postgres(directory: &Path) -> Store<OnPostgres> {
         assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
         set_clock(&database, clock.load(Ordering::Acquire));
 
+        let keys = Some(directory.join(ENCRYPTION_KEYS)).filter(|keys| keys.exists()).unwrap_or_default();
         let env = [
             ("BROKER_URL", database.url()),
+            ("ENCRYPTION_KEYS_FILE", keys.display().to_string()),
             ("PORT", ports::reserve().to_string()),
             ("ADMIN_ADDRESS", String::new()),
             // Each step of the clock is an outage. This leaves no time for a grace after it.
@@ -81,6 +83,14 @@ async fn on_postgres(directory: &Path) -> Store<OnPostgres> {
 async fn delayed_messages_in_a_postgresql_dump_arrive_at_their_time() {
     for directory in recordings("postgres-delayed") {
         on_postgres(directory.path()).await.check_delayed().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn encrypted_messages_in_a_postgresql_dump_are_decrypted() {
+    for directory in recordings("postgres-encrypted") {
+        on_postgres(directory.path()).await.check_encrypted().await;
     }
 }
 

@@ -17,6 +17,8 @@ use tempfile::TempDir;
 use super::wait::{SOON, eventually};
 
 pub const EVERYTHING: &str = "a1 a2 a3 b1 b2 c1";
+/// The file in a recording with encrypted messages.
+pub const ENCRYPTION_KEYS: &str = "encryption-keys.yaml";
 pub const PUSH_KEYS: &str = "/.well-known/jwks.json";
 
 /// Unpacks the archive of this name from every recording that has one.
@@ -134,6 +136,11 @@ impl<S: Server> Store<S> {
             }
         }
         received
+    }
+
+    /// The recording has destroyed the key of the message `version1`.
+    pub async fn check_encrypted(&self) {
+        self.delivers("backlog", "plain version2 version3").await;
     }
 
     pub async fn check_delayed(&self) {
