@@ -128,7 +128,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--scale", type=float, default=1, help="multiplies the number of messages and resources")
     parser.add_argument("--before", type=pathlib.Path, metavar="OLDER_BINARY", help="takes turns with this binary")
     parser.add_argument("--profile", action="store_true", help="print the whole machine's profile during each named case")
-    parser.add_argument("--update-docs", action="store_true", help="rewrite the tables in docs/reference/performance.md")
+    parser.add_argument("--update-docs", action="store_true", help="rewrite the tables in tests/bench/cases.md")
     options = parser.parse_args()
 
     if options.rounds < 1 or options.scale <= 0:

@@ -75,7 +75,7 @@ CASES = {
     "pull": Case("Pull in batches of 100", Traffic(100_000, consume="-via=grpc"), target=None),
     "pull-rest": Case("Pull over REST", Traffic(100_000, consume="-via=rest"), "pull", 1 / 1.5, True),
     "pull-gzip": Case("Pull over REST with gzip", Traffic(100_000, consume="-via=rest -gzip"), "pull-rest", None, True),
-    "nats-fetch": reference("NATS with fsync: fetch one message and confirm its ack", nats_fetch),
+    "nats-fetch": reference("NATS with fsync: fetch and ack one message; it confirms acks before it writes them", nats_fetch),
     "pull-one": Case("Pull one message and ack it", Traffic(5000, consume="-via=grpc -batch=1"), "nats-fetch", 2),
     "pull-one-rest": Case("Pull one message over REST", Traffic(5000, consume="-via=rest -batch=1"), "pull-one"),
     "large": reference("StreamingPull, 1 MB messages", Traffic(200, LARGE)),

@@ -5,7 +5,7 @@ import re
 import textwrap
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "tests/README.md", ROOT / "tests/bench/README.md"])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "tests/README.md", *ROOT.glob("tests/bench/*.md")])
 CODE_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 STEP_BLOCK = re.compile(r"^ +```sh\n(.*?)^ +```$", re.MULTILINE | re.DOTALL)
 

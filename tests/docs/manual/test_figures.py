@@ -16,6 +16,9 @@ class Figures(unittest.TestCase):
     def test_the_readme_is_current(self) -> None:
         self.assertEqual(readme.updated(), README, "run tests/bench/readme.py")
 
+    def test_the_summary_of_the_performance_page_is_current(self) -> None:
+        self.assertIn(readme.summary(), readme.PAGE.read_text(encoding="utf-8"), "run tests/bench/readme.py")
+
     def test_the_sizing_page_is_current(self) -> None:
         page = sizing.PAGE.read_text(encoding="utf-8")
         self.assertEqual(page.count("<!-- Generated: "), 2)
