@@ -1,7 +1,7 @@
 # Traefik 3.6 or newer in front of several Landline nodes. gRPC, REST and TLS pass through unchanged.
 #
 # Traefik sends connections to the nodes in turn and cannot hash the client's address, so this file does not work with
-# EXACTLY_ONCE_SCOPE=node. See docs/operating/load-balancers.md.
+# EXACTLY_ONCE_SCOPE=node. See docs/operating/sticky-routing.md.
 #
 # This file is both the install configuration and the routing configuration: save it as /etc/traefik/traefik.yaml.
 

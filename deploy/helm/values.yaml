@@ -65,7 +65,6 @@ moveFromEmbedded: false
 settings: {}
 #  AUTH: enforce
 #  DEFAULT_ACK_DEADLINE_SECONDS: 30
-#  EXACTLY_ONCE_SCOPE: node
 
 # Schemas, topics, subscriptions and policies to create before a pod is ready, in the format of PRELOAD_FILE.
 # Existing resources are not changed unless settings.PRELOAD_EXISTING is merge or update.

@@ -187,6 +187,12 @@ class Notes(unittest.TestCase):
 
 
 class Objects(unittest.TestCase):
+    def test_the_example_for_sticky_routing_sets_the_scope_and_the_affinity(self) -> None:
+        objects = render(cases()["example-sticky-routing"])
+
+        self.assertEqual(one(objects, "ConfigMap")["data"]["CONNECTORS_GCP_EXACTLY_ONCE_SCOPE"], "node")
+        self.assertEqual(one(objects, "Service")["spec"]["sessionAffinity"], "ClientIP")
+
     def test_routes_are_sticky_for_node_scope_or_on_request(self):
         header = "x-goog-request-params"
         for values, nginx, envoy, istio in [
