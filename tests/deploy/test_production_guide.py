@@ -18,7 +18,7 @@ from support import BINARY, ROOT
 from test_chart import CHART
 
 PAGE = (ROOT / "docs/operating/production.md").read_text(encoding="utf-8")
-GUIDE = PAGE.split("\n## 3. ")[0]
+GUIDE = PAGE.split("\n## Installing on Kubernetes\n")[1].split("\n### 3. ")[0]
 BY_HAND = (ROOT / "docs/operating/manual-setup.md").read_text(encoding="utf-8").split("\n## Certificates\n")[1].split("\n## ")[0]
 TOPIC = "projects/shop/topics/orders"
 GOOGLE = {"pubsub.googleapis.com", "monitoring.googleapis.com"}

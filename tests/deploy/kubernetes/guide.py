@@ -34,6 +34,12 @@ def inline(page: str, beginning: str) -> str:
     return re.findall(rf"`({re.escape(beginning)}[^`]*)`", (ROOT / "docs" / page).read_text(encoding="utf-8"))[0]
 
 
+def kubernetes_steps(guide: str) -> str:
+    """The part of a production guide that is for Kubernetes. Released guides can have it before the part for a host."""
+    steps = guide.split("# Before you begin\n")[1]
+    return re.split(r"\n## (?:Installing on a host|Checklist)\n", steps)[0]
+
+
 def report(text: str) -> None:
     print(f"\n  {text}", end=" ", flush=True)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import yaml
 from custom_resources import define_custom_resources
 from external_brokers import own_address
-from guide import GIT, GUIDE, PUSH, REFRESH_PODS, Guide
+from guide import GIT, GUIDE, PUSH, REFRESH_PODS, Guide, kubernetes_steps
 from release import CHART, LAST_RELEASE, RELEASES, Release, manual, run, wait_for
 from support import BINARY, ROOT
 from traffic import Traffic
@@ -29,7 +29,7 @@ ROTATE_DATABASE = manual(SECRETS, "The database's password")[0]
 
 def installation(guide: str) -> list[str]:
     """The commands of a production guide, up to running nodes."""
-    return re.findall(r"```sh\n(.*?)```", guide.partition("\n## 3. ")[0], re.DOTALL)
+    return re.findall(r"```sh\n(.*?)```", kubernetes_steps(guide).partition("# 3. ")[0], re.DOTALL)
 
 
 def objects(manifests: str) -> dict[str, dict]:

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import requests
 from custom_resources import define_custom_resources
 from external_brokers import own_address
-from guide import CONNECT, GIT, GUIDE, OPERATIONS, Guide, inline, report
+from guide import CONNECT, GIT, GUIDE, OPERATIONS, Guide, inline, kubernetes_steps, report
 from orders import Orders
 from release import LAST_RELEASE, RELEASES, manual, run, wait_for
 from support import BINARY, ROOT, Node
@@ -63,7 +63,7 @@ class Production(Guide):
 
     def install(self) -> None:
         define_custom_resources()
-        text = (ROOT / "docs" / GUIDE).read_text(encoding="utf-8").partition("\n## Installing on a host\n")[0]
+        text = kubernetes_steps((ROOT / "docs" / GUIDE).read_text(encoding="utf-8"))
         for name, content in re.findall(r"Save this as `(.+?)`.*?```\w+\n(.*?)```", text, re.DOTALL):
             (self.directory / name).write_text(content)
 

@@ -118,11 +118,11 @@ class Examples(unittest.TestCase):
             self.assertTrue(found, f"missing from the output, or out of order:\n{shown}")
 
     def test_host_installation_and_onboarding(self) -> None:
-        [guide] = code_blocks("docs/operating/production.md", "sh", "Installing on a host")
+        guide, first_message, _backup = code_blocks("docs/operating/production.md", "sh", "Installing on a host")
         repository, _clone = code_blocks("docs/operating/git.md", "sh", "Create the repository")
         _add_on_kubernetes, add, commit, *use = code_blocks("docs/operating/git.md", "sh", "Onboarding a team")
         [apply] = [block for block in code_blocks("docs/operating/git.md", "sh", "Make a change") if "sudo install" in block]
-        onboarding = [add, commit, apply, *use]
+        onboarding = [first_message, add, commit, apply, *use]
         # Records reach the audit topic in the background, so the page's review is repeated once the purge is there.
         recorded = "until landline audit --project billing | grep -q Seek; do sleep 0.2; done"
         backup = "$(sed -n 's/^ExecStart=//p' etc/systemd/system/landline-backup.service)"
@@ -131,6 +131,7 @@ class Examples(unittest.TestCase):
         client = "(unset LANDLINE_CONFIG CONNECTORS_GCP_PORT CONNECTORS_GCP_ADMIN_ADDRESS"
         output = self.shell(HOST, installation, GIT, repository, client, *onboarding, recorded, onboarding[-2], ")", backup)
 
+        self.assertRegex(output, r"order 1 +\d{16}\n")
         self.assertIn(code_blocks("docs/operating/git.md", "text", "Onboarding a team")[0], output)
         self.assertRegex(output, r"(?s)invoice 1042.*consume denied.*roles/pubsub.editor.*AUTH_POLICY_FILE.*expires 2")
         self.assertRegex(output, r"team@billing.landline.local .* Seek +projects/billing/subscriptions/mailer +OK .*backlog: 1")

@@ -68,7 +68,7 @@ class Move(unittest.TestCase):
         self.database.sql("SELECT pg_reload_conf()")
 
         self.addCleanup(self.follow, "systemctl stop landline")
-        self.follow(*code_blocks("docs/operating/production.md", "sh", "Installing on a host"))
+        self.follow(code_blocks("docs/operating/production.md", "sh", "Installing on a host")[0])
 
     def start(self, *blocks: str) -> subprocess.Popen[str]:
         script = re.sub(r"(?<=[ :])/(etc|var)/", r"$ROOT/\1/", "\n".join([HOST, *blocks]))

@@ -12,7 +12,7 @@ from pathlib import Path
 import controller
 import yaml
 from custom_resources import define_custom_resources
-from guide import GIT, GUIDE, OPERATIONS, PUSH, Guide, report
+from guide import GIT, GUIDE, OPERATIONS, PUSH, Guide, kubernetes_steps, report
 from orders import Orders
 from release import CHART, LAST_RELEASE, RELEASES, manual, run, wait_for
 from support import ROOT
@@ -41,7 +41,7 @@ class ArgoCD(Guide):
 
     def test_an_installation_of_the_last_release_on_postgres(self) -> None:
         guide = run("git", "show", f"{RELEASES[LAST_RELEASE]}:docs/{GUIDE}", cwd=ROOT)
-        init, resources = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)[:2]
+        init, resources = re.findall(r"```sh\n(.*?)```", kubernetes_steps(guide), re.DOTALL)[:2]
         self.follow(init, resources, IMAGE="localhost/released", LANDLINE_BINARY=os.environ["LANDLINE_RELEASED_BINARY"])
         self.share()
         self.follow(CREATE_DATABASE, CREATE_SECRETS)
