@@ -21,8 +21,8 @@ from test_recorded_init import changed, contents
 PAGE = (ROOT / "docs/operating/git.md").read_text(encoding="utf-8")
 UPGRADE_NOTES = (ROOT / "docs/reference/upgrade-notes.md").read_text(encoding="utf-8")
 INIT = "landline init kubernetes --namespace queues --postgres db1,db2 --app shop/app"
-CHECK = blocks(PAGE.split("## Check a change\n")[1])[0]
-APPLY = blocks(PAGE.split("## Make a change\n")[1])[0].split("&&")[1].strip()
+CHECK = blocks(PAGE.split("## Check a change\n")[1])[1]
+APPLY = blocks(PAGE.split("## Make a change\n")[1])[1].split("&&")[1].strip()
 CONVERT = "landline init kubernetes --convert"
 COMMIT = "git add .; git commit --quiet --message Change"
 ENVIRONMENT = {

@@ -22,7 +22,7 @@ SECRETS = "operating/secrets.md"
 SECRET_FILES = ["password", "tls.key", "issuer.key", "broker-url", "database.sql", "admin.json", "shop-app.json"]
 SECRET_OBJECTS = {"landline-console": "password", "landline-tls": "tls.key", "landline-postgres": "broker-url"}
 
-APPLY, UPGRADE = manual(GIT, "Make a change")[:2]
+APPLY, UPGRADE = manual(GIT, "Make a change")[1:3]
 RENEW = manual("operating/tls.md", "Renewing the certificate")[0]
 ROTATE_DATABASE = manual(SECRETS, "The database's password")[0]
 
@@ -92,8 +92,8 @@ class TwoClones(Guide):
         containers = self.containers()
         team_key, revoked_key = self.second / "billing-team.json", self.first / "shop-app.json"
 
-        add, _on_a_host, commit = manual(GIT, "1. Add the team")[:3]
-        self.within(self.second, add, manual(GIT, "Check a change")[0], commit, APPLY)
+        _on_a_host, add, commit = manual(GIT, "1. Add the team")[:3]
+        self.within(self.second, add, manual(GIT, "Check a change")[1], commit, APPLY)
         self.wait_until_accepted(team_key, True)
         self.wait_until_accepted(revoked_key, True)
 

@@ -100,8 +100,8 @@ class Production(Guide):
 
     def onboard_team(self) -> None:
         self.follow(manual(GIT, "Create the repository")[0])
-        add, _add_on_a_host, commit = manual(GIT, "1. Add the team")[:3]
-        apply, use = manual(GIT, "Make a change")[0], manual(GIT, "3. Connect")[:5]
+        _add_on_a_host, add, commit = manual(GIT, "1. Add the team")[:3]
+        apply, use = manual(GIT, "Make a change")[1], manual(GIT, "3. Connect")[:5]
         with self.port_forward(GIT):
             self.assertRegex(self.follow(add, commit, apply, *use), r"(?s)invoice 1042.*roles/pubsub.editor")
         report("team: added")

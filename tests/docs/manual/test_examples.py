@@ -120,9 +120,10 @@ class Examples(unittest.TestCase):
     def test_host_installation_and_onboarding(self) -> None:
         guide, first_message, _backup = code_blocks("docs/operating/production.md", "sh", "Installing on a host")
         repository, _clone = code_blocks("docs/operating/git.md", "sh", "Create the repository")
-        _add_on_kubernetes, add, commit, *use = code_blocks("docs/operating/git.md", "sh", "Onboarding a team")
+        add, _add_on_kubernetes, commit, *use = code_blocks("docs/operating/git.md", "sh", "Onboarding a team")
         [apply] = [block for block in code_blocks("docs/operating/git.md", "sh", "Make a change") if "sudo install" in block]
-        onboarding = [first_message, add, commit, apply, *use]
+        check, _check_a_release = code_blocks("docs/operating/git.md", "sh", "Check a change")
+        onboarding = [first_message, add, check, commit, apply, *use]
         # Records reach the audit topic in the background, so the page's review is repeated once the purge is there.
         recorded = "until landline audit --project billing | grep -q Seek; do sleep 0.2; done"
         backup = "$(sed -n 's/^ExecStart=//p' etc/systemd/system/landline-backup.service)"

@@ -19,7 +19,7 @@ from support import ROOT
 from traffic import Traffic, connect
 
 CREATE_DATABASE, CREATE_SECRETS = manual(GIT, "Argo CD")[1].splitlines()
-CHECK = manual(GIT, "Check a change")[0]
+CHECK = manual(GIT, "Check a change")[1]
 CURRENT = "current"
 
 
@@ -136,7 +136,7 @@ class ArgoCD(Guide):
 
     def change_keys(self) -> None:
         containers = self.containers()
-        add, _add_on_a_host, commit = manual(GIT, "1. Add the team")[:3]
+        _add_on_a_host, add, commit = manual(GIT, "1. Add the team")[:3]
         self.follow(add, CHECK, commit)
         self.settle("added a team")
         self.wait_until_accepted(self.directory / "billing-team.json", True)
