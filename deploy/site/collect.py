@@ -16,7 +16,8 @@ INDEX = ROOT / "docs/README.md"
 IMAGES = {".gif", ".jpg", ".png", ".svg"}
 # Code is matched first, so that text in it is not taken for a link. A link to another host has a colon before its path.
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```$|`[^`]+`|\]\((?P<path>[^)\s#:]+)(?P<anchor>#[^)\s]*)?\)", re.MULTILINE | re.DOTALL)
-INDEX_ENTRY = re.compile(r"^## (?P<part>.+)|^\| \[(?P<title>[^]]+)\]\((?P<path>[^)#]+)\)", re.MULTILINE)
+# A heading begins a part of the sidebar, unless it only groups other headings.
+INDEX_ENTRY = re.compile(r"^###? (?P<part>.+)(?=\n+[^#\n])|^\| \[(?P<title>[^]]+)\]\((?P<path>[^)#]+)\)", re.MULTILINE)
 
 
 def is_source(file: Path) -> bool:
