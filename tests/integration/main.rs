@@ -14,3 +14,4 @@ mod recovery;
 mod repository;
 mod security;
 mod streams;
+mod workloads;
