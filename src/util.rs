@@ -1,5 +1,6 @@
 //! Plumbing that knows nothing of Pub/Sub. Every layer may import it.
 
+pub(crate) mod held_clock;
 pub(crate) mod lenient_base64;
 pub(crate) mod platform;
 pub(crate) mod retry;

@@ -149,14 +149,14 @@ impl Shared {
 
     /// The time by the clock. What waits for a time does not wait longer because the clock was set back: it is set back too.
     fn tick(&self, state: &mut State) -> u64 {
+        // In this order: a thread that is held up in between has a clock that is ahead, which is nothing special.
+        let now = Instant::now();
+        let clock_ms = self.clock.now_ms();
         let knowledge = self.outages.knowledge();
         if matches!(knowledge, Knowledge::Pending) {
             return state.now_ms;
         }
 
-        // In this order: a thread that is held up in between has a clock that is ahead, which is nothing special.
-        let now = Instant::now();
-        let clock_ms = self.clock.now_ms();
         let passed =
             state.looked_at.replace(now).filter(|_| self.clock.is_steady()).map_or(Duration::ZERO, |before| now - before);
         let by_ms = (state.now_ms + passed.as_millis() as u64).saturating_sub(clock_ms);

@@ -3,6 +3,7 @@
 pub mod api;
 pub mod call;
 pub mod certificates;
+pub mod clock;
 pub mod codec;
 pub mod collector;
 pub mod encryption;
@@ -39,6 +40,7 @@ pub use self::{
     wait::{eventually, within},
 };
 use self::{
+    clock::HeldClock,
     node::{Node, NodeSpec},
     postgres::Postgres,
     redis::{Redis, RedisCluster, Sentinel},
@@ -198,6 +200,7 @@ pub struct Fixture {
     /// The admin address of each server, where the settings ask for [`OWN_ADDRESS`].
     pub admins: Vec<String>,
     apis: AtomicU64,
+    clock: Option<HeldClock>,
 }
 
 impl Fixture {
@@ -209,6 +212,12 @@ impl Fixture {
     /// Starts servers with further settings, named without the prefix `CONNECTORS_GCP_`.
     pub async fn start_with(backend: Backend, settings: &[(&str, &str)]) -> Self {
         Self::try_start(backend, settings).unwrap_or_else(|e| panic!("start: {e}"))
+    }
+
+    /// The same on a clock that moves only in [`advance`](Self::advance) and [`lapse`](Self::lapse). It governs leases, backoffs,
+    /// publish times and heartbeats, but not the timers of a connection or a stream.
+    pub async fn start_held(backend: Backend, settings: &[(&str, &str)]) -> Self {
+        Self::launch(backend, settings, |_| Vec::new(), true).unwrap_or_else(|e| panic!("start: {e}"))
     }
 
     /// The node has 200 MB for its data, in its own mount namespace. That is enough for three segments of the log.
@@ -238,8 +247,18 @@ impl Fixture {
         settings: &[(&str, &str)],
         wrapper: impl Fn(&Path) -> Vec<String>,
     ) -> Result<Self, String> {
+        Self::launch(backend, settings, wrapper, false)
+    }
+
+    fn launch(
+        backend: Backend,
+        settings: &[(&str, &str)],
+        wrapper: impl Fn(&Path) -> Vec<String>,
+        holds_clock: bool,
+    ) -> Result<Self, String> {
         let folder = tempfile::Builder::new().prefix("landline-test-").tempdir().map_err(|e| e.to_string())?;
         let mut fixture = Self {
+            clock: holds_clock.then(|| HeldClock::start(folder.path())),
             nodes: Vec::new(),
             redis: None,
             cluster: None,
@@ -264,6 +283,7 @@ impl Fixture {
                 ("CONNECTORS_GCP_PORT".to_owned(), ports::reserve().to_string()),
                 ("CONNECTORS_GCP_ADMIN_ADDRESS".to_owned(), String::new()),
             ];
+            env.extend(fixture.clock.as_ref().map(HeldClock::variable));
             for (key, value) in settings {
                 let mut value = (*value).to_owned();
                 if (*key, value.as_str()) == ("ADMIN_ADDRESS", OWN_ADDRESS) {
@@ -276,6 +296,27 @@ impl Fixture {
             fixture.nodes.push(Node::start(NodeSpec { wrapper: wrapper(&path), env, log })?);
         }
         Ok(fixture)
+    }
+
+    /// Lets time pass while the nodes serve. Without a held clock, it sleeps.
+    pub async fn advance(&self, time: Duration) {
+        match &self.clock {
+            Some(clock) => clock.advance(time),
+            None => tokio::time::sleep(time).await,
+        }
+    }
+
+    /// Lets time pass in which no node renews its heartbeat or accepts an extension. Stop the nodes or the broker first.
+    pub async fn lapse(&self, time: Duration) {
+        match &self.clock {
+            Some(clock) => clock.lapse(time),
+            None => tokio::time::sleep(time).await,
+        }
+    }
+
+    /// The broker's time.
+    pub fn now(&self) -> SystemTime {
+        self.clock.as_ref().map_or_else(SystemTime::now, HeldClock::now)
     }
 
     /// The folder of the embedded broker.

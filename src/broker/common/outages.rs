@@ -16,10 +16,13 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
-use crate::broker::engine::{
-    leasing::SPAN_MS,
-    session::is_node_session,
-    unread::{is_read, mark_read},
+use crate::{
+    broker::engine::{
+        leasing::SPAN_MS,
+        session::is_node_session,
+        unread::{is_read, mark_read},
+    },
+    util::held_clock,
 };
 
 /// Google's libraries reconnect well within this time, unless the outage was long.
@@ -58,6 +61,12 @@ pub(crate) struct Service {
 }
 
 impl Service {
+    /// Counts the steps of a [held clock](held_clock) that the node has not seen yet.
+    fn after_held_steps(self: Arc<Self>) -> Arc<Self> {
+        let served_ms = held_clock::served_until_ms(self.served_ms);
+        if served_ms == self.served_ms { self } else { Arc::new(Self { served_ms, ..Self::clone(&self) }) }
+    }
+
     /// The time by which a lease must be due for an engine to ask about it. Right after an outage, that includes the deadlines
     /// that were moved in doubt. Otherwise a node that always crashed within seconds would only move them again.
     pub(crate) fn due_by_ms(&self, now_ms: u64) -> u64 {
@@ -126,6 +135,9 @@ impl Outages {
     }
 
     pub fn knowledge(&self) -> Knowledge {
-        self.knowledge.read().clone()
+        match self.knowledge.read().clone() {
+            Knowledge::Known(service) => Knowledge::Known(service.after_held_steps()),
+            other => other,
+        }
     }
 }

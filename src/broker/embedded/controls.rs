@@ -1,34 +1,42 @@
 //! The emulator's controls: an adjustable clock, and acks that get lost.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
 use super::{Clock, Embedded, timer};
-use crate::broker::{
-    Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
-    engine::controls::{Controls, DuplicateFilter},
-    queue::Need,
+use crate::{
+    broker::{
+        Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
+        engine::controls::{Controls, DuplicateFilter},
+        queue::Need,
+    },
+    util::held_clock::{self, ManualClock},
 };
 
 /// A clock plus an offset, which is zero outside the emulator.
 pub(super) struct OffsetClock {
     base: Clock,
+    /// Replaces `base`.
+    held: Option<Arc<dyn ManualClock>>,
     offset_ms: AtomicU64,
 }
 
 impl OffsetClock {
     pub fn new(base: Clock) -> Self {
-        Self { base, offset_ms: AtomicU64::new(0) }
+        Self { base, held: held_clock::get(), offset_ms: AtomicU64::new(0) }
     }
 
     pub fn is_steady(&self) -> bool {
-        self.base.is_steady()
+        self.base.is_steady() && self.held.is_none()
     }
 
     pub fn now_ms(&self) -> u64 {
-        self.base.now_ms() + self.offset_ms.load(Ordering::Acquire)
+        self.held.as_ref().map_or_else(|| self.base.now_ms(), |held| held.now_ms()) + self.offset_ms.load(Ordering::Acquire)
     }
 }
 

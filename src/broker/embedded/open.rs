@@ -107,6 +107,7 @@ impl Embedded {
         }
         state.recovered();
         let upgraded_ms = state.recover_upgrade_time();
+        let clock = OffsetClock::new(clock);
         let now_ms = state.now_ms.max(clock.now_ms());
         state.queues.values_mut().for_each(|slot| slot.queue.skip_leases_until(now_ms));
         // Ids go on from the clock, so that none is repeated, be it of an earlier store or of a message that nobody wanted and
@@ -120,7 +121,7 @@ impl Embedded {
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             log,
-            clock: OffsetClock::new(clock),
+            clock,
             duplicates: Default::default(),
             events,
             outages,

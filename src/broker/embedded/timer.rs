@@ -12,11 +12,13 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 
 use super::{Shared, controls::OffsetClock};
-use crate::{broker::Event, util::supervision::supervise_thread};
+use crate::{
+    broker::Event,
+    util::{held_clock, supervision::supervise_thread},
+};
 
 /// The longest sleep; also how soon a clock that was set by hand is looked at.
 const LONGEST: Duration = Duration::from_secs(5);
-const LONGEST_MANUAL: Duration = Duration::from_millis(20);
 
 /// When the thread wakes next.
 pub struct Timer {
@@ -68,7 +70,7 @@ impl Timer {
             return None;
         }
         let mut slept = true;
-        let longest = if clock.is_steady() { LONGEST } else { LONGEST_MANUAL };
+        let longest = if clock.is_steady() { LONGEST } else { held_clock::RESOLUTION };
         let left = self.armed_ms.load(Ordering::Acquire).saturating_sub(clock.now_ms());
         if left > 0 {
             slept = self.changed.wait_for(&mut guard, Duration::from_millis(left).min(longest)).timed_out();

@@ -109,8 +109,9 @@ impl Executor {
         Context {
             key: to.key,
             keys: to.keys,
-            outages: self.outages.knowledge(),
+            // Before the outages, which must cover this time.
             clock_ms: self.clock.test_ms().unwrap_or(0),
+            outages: self.outages.knowledge(),
             node: self.identity.id,
             seen: to.seen,
             confirmed: to.confirmed,

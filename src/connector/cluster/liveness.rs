@@ -11,7 +11,10 @@ use std::{
 use tokio::time::Instant;
 
 use super::records;
-use crate::broker::{Engine, EngineError, Record, common::older_nodes::VERSION_MARK};
+use crate::{
+    broker::{Engine, EngineError, Record, common::older_nodes::VERSION_MARK},
+    util::held_clock,
+};
 
 /// How long a heartbeat is valid. Some renewals may be lost or late.
 pub(super) const LIFE_MS: u64 = 8000;
@@ -78,6 +81,7 @@ pub(super) async fn read(broker: &dyn Engine, functions: &[Function]) -> Result<
     for &function in functions {
         for record in records::list(broker, function.prefix()).await? {
             let until_ms: u64 = std::str::from_utf8(&record.body).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+            let until_ms = until_ms.checked_sub(LIFE_MS).map_or(until_ms, |at_ms| held_clock::served_until_ms(at_ms) + LIFE_MS);
             let state = if until_ms <= asked_ms {
                 State::Expired
             } else if until_ms > broker.now_ms() + 2 * LIFE_MS {

@@ -33,6 +33,7 @@ use super::{
 use crate::{
     broker::{Engine, EngineError, Event, Kind, common::older_nodes},
     rules::expiry::STRANDED_MS,
+    util::held_clock,
 };
 
 const BEAT: Duration = Duration::from_secs(2);
@@ -82,7 +83,11 @@ struct Renewal {
 
 impl Renewal {
     fn is_recent(self, now_ms: u64) -> bool {
-        Duration::from_millis(now_ms.abs_diff(self.at_ms)) <= 2 * BEAT
+        Duration::from_millis(self.age_ms(now_ms)) <= 2 * BEAT
+    }
+
+    fn age_ms(self, now_ms: u64) -> u64 {
+        now_ms.abs_diff(held_clock::served_until_ms(self.at_ms))
     }
 }
 
@@ -272,7 +277,7 @@ impl Membership {
         let is_steady = is_written && last.is_none_or(|last| last.is_recent(self.broker.now_ms()));
 
         // A broker that is merely slow disconnects no client.
-        let has_lapsed = last.is_some_and(|last| self.broker.now_ms().abs_diff(last.at_ms) > 2 * LIFE_MS);
+        let has_lapsed = last.is_some_and(|last| last.age_ms(self.broker.now_ms()) > 2 * LIFE_MS);
         if has_lapsed || !is_written {
             self.note_disturbance();
         }

@@ -23,7 +23,7 @@ use crate::{
         common::outages::{Outage, Service},
     },
     connector::{ConnectorError, record, supervisor::Supervisor},
-    util::supervision::supervise,
+    util::{held_clock, supervision::supervise},
 };
 
 const BEAT: Duration = Duration::from_secs(1);
@@ -168,7 +168,7 @@ impl Pulse {
     }
 
     fn has_gap(&self, now_ms: u64) -> bool {
-        now_ms > self.stored.served_ms + GAP_MS
+        now_ms > held_clock::served_until_ms(self.stored.served_ms) + GAP_MS
     }
 
     /// Adds what the other nodes have recorded.
@@ -183,7 +183,7 @@ impl Pulse {
         self.version = version;
 
         // The clock may have been set back.
-        self.stored.served_ms = self.stored.served_ms.min(self.broker.now_ms());
+        self.stored.served_ms = held_clock::served_until_ms(self.stored.served_ms).min(self.broker.now_ms());
         Ok(())
     }
 

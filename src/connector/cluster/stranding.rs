@@ -20,6 +20,7 @@ use crate::{
     broker::{Engine, EngineError, Kind},
     connector::{ConnectorError, record},
     rules::expiry::STRANDED_MS,
+    util::held_clock,
 };
 
 /// A smaller gain of the broker's clock on this node's monotonic time is an error of measurement.
@@ -60,7 +61,8 @@ impl Stranding {
     fn since_step(&self) -> Option<Duration> {
         let reading = &mut *self.reading.lock();
         let (broker_ms, at) = (self.broker.now_ms(), Instant::now());
-        if Duration::from_millis(broker_ms.saturating_sub(reading.broker_ms)) > at - reading.at + MIN_STEP {
+        let gain_ms = broker_ms.saturating_sub(held_clock::served_until_ms(reading.broker_ms));
+        if Duration::from_millis(gain_ms) > at - reading.at + MIN_STEP {
             reading.stepped_at = Some(at);
         }
 

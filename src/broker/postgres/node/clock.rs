@@ -1,30 +1,27 @@
 //! The database's clock as seen from this node, so that all nodes agree on deadlines.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
-use crate::broker::{
-    EngineError,
-    common::clock::StoreClock,
-    postgres::{database::connection::Connection, sql},
+use crate::{
+    broker::{
+        EngineError,
+        common::clock::StoreClock,
+        postgres::{database::connection::Connection, sql},
+    },
+    util::held_clock::{self, ManualClock},
 };
-
-/// How soon a waiter notices that a manual clock was moved.
-const MANUAL_RESOLUTION: Duration = Duration::from_millis(20);
 
 pub struct Clock {
     database: StoreClock,
-    manual: Option<Arc<AtomicU64>>,
+    manual: Option<Arc<dyn ManualClock>>,
 }
 
 impl Clock {
     pub fn new(manual: Option<Arc<AtomicU64>>) -> Self {
-        Self { database: StoreClock::new(), manual }
+        Self { database: StoreClock::new(), manual: held_clock::or_held(manual) }
     }
 
     pub fn now_ms(&self) -> u64 {
@@ -33,7 +30,7 @@ impl Clock {
 
     /// The time that overrides the database's, in tests.
     pub fn manual_ms(&self) -> Option<i64> {
-        self.manual.as_ref().map(|now| now.load(Ordering::Acquire).cast_signed())
+        self.manual.as_ref().map(|now| now.now_ms().cast_signed())
     }
 
     /// The time for the database to compare with its own; `None` with a manual clock.
@@ -55,7 +52,7 @@ impl Clock {
     /// How long to sleep before checking whether it is `at_ms`.
     pub fn until(&self, at_ms: u64) -> Duration {
         let left = Duration::from_millis(at_ms.saturating_sub(self.now_ms()));
-        if self.manual.is_some() { left.min(MANUAL_RESOLUTION) } else { left }
+        if self.manual.is_some() { left.min(held_clock::RESOLUTION) } else { left }
     }
 
     /// The database read `database_ms` between `sent` and now.

@@ -8,22 +8,26 @@ use std::{
     time::Instant,
 };
 
-use crate::broker::common::clock::StoreClock;
+use crate::{
+    broker::common::clock::StoreClock,
+    util::held_clock::{self, ManualClock},
+};
 
 pub struct Clock {
     /// Replaces the servers' time in tests.
-    test_ms: Option<Arc<AtomicU64>>,
+    test_ms: Option<Arc<dyn ManualClock>>,
     store: StoreClock,
     latest_ms: AtomicU64,
 }
 
 impl Clock {
     pub(super) fn new(test_ms: Option<Arc<AtomicU64>>) -> Self {
+        let test_ms = held_clock::or_held(test_ms);
         Self { test_ms, store: StoreClock::new(), latest_ms: AtomicU64::new(0) }
     }
 
     pub(super) fn test_ms(&self) -> Option<u64> {
-        self.test_ms.as_ref().map(|clock| clock.load(Ordering::Acquire))
+        self.test_ms.as_ref().map(|clock| clock.now_ms())
     }
 
     /// Never goes back.

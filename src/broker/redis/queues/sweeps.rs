@@ -3,14 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{Queues, spawn_if_running, view::QueueView};
-use crate::broker::{
-    EngineError, QueueRef, Urgency,
-    redis::{
-        calls,
-        calls::{GROUPS_PER_CALL, NEVER, SweepMode},
-        codec::Group,
-        keys,
+use crate::{
+    broker::{
+        EngineError, QueueRef, Urgency,
+        redis::{
+            calls,
+            calls::{GROUPS_PER_CALL, NEVER, SweepMode},
+            codec::Group,
+            keys,
+        },
     },
+    util::held_clock,
 };
 
 /// A lease that has been over for this long without a notification is looked up.
@@ -33,7 +36,7 @@ impl Queues {
             }
 
             let until = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(self.executor.clock.now_ms()).max(1));
-            let wait = self.timers.next().map_or(Duration::MAX, until);
+            let wait = self.timers.next().map(until).map_or(Duration::MAX, held_clock::sleep_for);
             let _ = tokio::time::timeout(wait, self.timers.changed.notified()).await;
         }
     }
