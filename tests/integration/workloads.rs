@@ -58,14 +58,3 @@ fn start_binary(backend: Backend, binary: &str) -> Fixture {
     let wrapper = ["sh", "-c", "exec \"$0\"", binary].map(str::to_owned);
     Fixture::try_start_in(backend, SETTINGS, |_| wrapper.to_vec()).unwrap_or_else(|error| panic!("start {binary}: {error}"))
 }
-
-/// The real clock, in place of a held one.
-impl Fixture {
-    async fn start_held(backend: Backend, settings: &[(&str, &str)]) -> Self {
-        Self::start_with(backend, settings).await
-    }
-
-    async fn advance(&self, duration: std::time::Duration) {
-        tokio::time::sleep(duration).await;
-    }
-}
