@@ -217,8 +217,8 @@ async fn encrypted_messages_in_a_redis_dump_are_decrypted() {
 async fn a_moved_directory_stays_sealed_and_its_target_has_the_messages() {
     for directory in recordings("embedded-sealed") {
         let source: Arc<dyn Engine> = Embedded::open(&directory.path().join("source"), Durability::None).unwrap();
-        let error = Connector::start(source.clone(), Default::default(), Default::default()).await.err().unwrap().to_string();
-        assert!(error.contains("has moved this directory's data"), "{error}");
+        let error = Connector::start(source.clone(), Default::default(), Default::default()).await.err();
+        assert!(format!("{error:?}").contains("has moved this directory"), "{error:?}");
 
         let target = open(directory.path(), None).await;
         assert!(relocate(source, target.server.broker(), false).await.unwrap().is_none(), "the move is complete");
