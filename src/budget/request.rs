@@ -209,6 +209,35 @@ mod tests {
         }
     }
 
+    /// The stalled project can have the turn, for the retry of an upload that was rejected. The neighbour's turn is the next.
+    #[tokio::test(start_paused = true)]
+    async fn a_neighbour_of_stalled_uploads_is_served_at_once_or_in_its_turn() {
+        const MB: usize = 1_000_000;
+        let upload = |pools: &Arc<Pools>, project: &str, sent: usize, length: usize| {
+            let reservation = Reservation::new(pools, Publish);
+            reservation.expect(length);
+            reservation.grow(sent, || Some(format!("projects/{project}/topics/t"))).is_ok().then_some(reservation)
+        };
+
+        let mut waits = Vec::new();
+        for delay in (0..48).map(|step| Duration::from_millis(250) * step) {
+            let pools = Arc::new(Pools { requests: MemoryPool::new("test", 23 << 20), ..Pools::default() });
+            for reservation in (0..12).filter_map(|_| upload(&pools, "stalled", 2 * MB, 3 * MB)) {
+                tokio::spawn(reservation.revoked(Idle::new(&pools.requests)));
+            }
+            sleep(delay).await;
+
+            let start = Instant::now();
+            while upload(&pools, "neighbour", 8 * MB, 3 * MB).is_none() {
+                assert!(start.elapsed() < Duration::from_secs(7), "no turn, after a start at {delay:?}");
+                sleep(Duration::from_millis(100)).await;
+            }
+            waits.push(start.elapsed());
+        }
+        println!("{waits:?}");
+        assert_eq!(waits[0], Duration::ZERO);
+    }
+
     /// Each of many topics must complete an upload within so many of its turns.
     async fn publish_within(turns: u32, growth: usize) {
         const TOPICS: u64 = 24;

@@ -26,7 +26,9 @@ use tokio::{
 
 use super::{DATA, connect, frame, frames::call};
 use crate::{
-    fixture::{Api, Backend, Fixture, OWN_ADDRESS, api::publish_request, eventually, message, rest, sink::Sink, stream},
+    fixture::{
+        Api, Backend, Fixture, OWN_ADDRESS, api::publish_request, eventually, message, rest, sink::Sink, stream, wait::SOON,
+    },
     for_durable_backends, for_one_backend, tests_on,
 };
 
@@ -48,8 +50,6 @@ for_one_backend!(
     a_quick_transform_overtakes_many_that_are_not_yet_known_to_loop
 );
 
-/// Several idle deadlines on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
 const MB: usize = 1_000_000;
 const AUTHORITY: &[u8] = b"\x01\x09localhost";
 
@@ -108,7 +108,7 @@ async fn stalled_readers_delay_only_large_messages_of_their_project_and_cost_no_
         }
     }
     let owned = |name: &str| format!(r#"memory_{name}_bytes{{pool="deliveries",project_id="{}""#, bad.project);
-    eventually("readers to wait", PATIENCE, async || metric(&fixture, &owned("waiting")).await > 0).await;
+    eventually("readers to wait", SOON, async || metric(&fixture, &owned("waiting")).await > 0).await;
     assert!(metric(&fixture, &owned("held")).await <= metric(&fixture, r#"memory_capacity_bytes{pool="deliveries""#).await);
 
     round_trip(&bad, "small", 1000).await;
@@ -117,7 +117,7 @@ async fn stalled_readers_delay_only_large_messages_of_their_project_and_cost_no_
     }
     let path = |n| format!("/api/v1/subscriptions/{}/reader{n}/diagnosis", bad.project);
     let mut findings = String::new();
-    eventually("both sides to be diagnosed", PATIENCE, async || {
+    eventually("both sides to be diagnosed", SOON, async || {
         for n in 0..subscriptions.len() {
             findings += &admin(&fixture, &path(n)).await;
             if findings.contains("waiting_for_memory") && findings.contains("holding_memory") {
@@ -129,14 +129,14 @@ async fn stalled_readers_delay_only_large_messages_of_their_project_and_cost_no_
     })
     .await;
     assert!(findings.contains(&format!("Largest holders: {}", bad.subscription("reader"))), "{findings}");
-    eventually("an idle deadline", PATIENCE, async || metric(&fixture, r#"stalled_transfers_total{pool="deliveries""#).await > 0)
+    eventually("an idle deadline", SOON, async || metric(&fixture, r#"stalled_transfers_total{pool="deliveries""#).await > 0)
         .await;
 
     drop(readers);
     for subscription in &subscriptions {
         assert_eq!(bad.take(subscription).await.delivery_attempt, 1, "{subscription}");
     }
-    eventually("all memory to return", PATIENCE, async || metric(&fixture, "memory_used_bytes").await == 0).await;
+    eventually("all memory to return", SOON, async || metric(&fixture, "memory_used_bytes").await == 0).await;
 }
 
 async fn a_stream_that_is_cut_off_still_takes_acks(backend: Backend) {
@@ -149,14 +149,14 @@ async fn a_stream_that_is_cut_off_still_takes_acks(backend: Backend) {
     let mut socket = connect(fixture.nodes[0].address).await;
     let first = StreamingPullRequest { stream_ack_deadline_seconds: 600, ..stream::first(&subscription) };
     call(&mut socket, 1, "Subscriber/StreamingPull", AUTHORITY, first).await;
-    eventually("the response", PATIENCE, async || metric(&fixture, "memory_used_bytes").await > 0).await;
+    eventually("the response", SOON, async || metric(&fixture, "memory_used_bytes").await > 0).await;
     // Returns when the stalled stream's message is released.
     while api.pull_once(&subscription, 1).await.is_empty() {}
     // Longer than a stream that has ended keeps reading.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let ack = stream::acks(&[&in_progress[0].ack_id]).encode_to_vec();
     socket.write_all(&frame(DATA, 0, 1, &[&[0][..], &(ack.len() as u32).to_be_bytes(), &ack].concat())).await.unwrap();
-    eventually("the ack", PATIENCE, async || metric(&fixture, "subscription_ack_messages_total").await == 1).await;
+    eventually("the ack", SOON, async || metric(&fixture, "subscription_ack_messages_total").await == 1).await;
 }
 
 async fn stalled_uploads_leave_room_for_others_and_are_given_up(backend: Backend) {
@@ -172,18 +172,27 @@ async fn stalled_uploads_leave_room_for_others_and_are_given_up(backend: Backend
     let start = [&[0][..], &(request.len() as u32).to_be_bytes(), &request[..10_000]].concat();
     half_sent.write_all(&frame(DATA, 0, 1, &start)).await.unwrap();
     let held = format!(r#"memory_held_bytes{{pool="requests",project_id="{}",resource="subscriptions/"#, bad.project);
-    eventually("the stream's bytes to count", PATIENCE, async || metric(&fixture, &held).await == start.len()).await;
+    eventually("the stream's bytes to count", SOON, async || metric(&fixture, &held).await == start.len()).await;
     let mut uploads = Vec::new();
     for _ in 0..12 {
         uploads.push(post(address, &format!("{topic}:publish"), 3 * MB, &vec![b' '; 2 * MB]).await);
     }
-    eventually("a rejection", PATIENCE, async || metric(&fixture, r#"memory_denials_total{pool="requests""#).await > 0).await;
+    eventually("a rejection", SOON, async || metric(&fixture, r#"memory_denials_total{pool="requests""#).await > 0).await;
 
     bad.ack(&subscription, &received).await;
+    // The turn may be with the rejected uploads. `budget::request::tests` has the bound on the wait, on a paused clock.
     for api in fixture.apis().await {
-        round_trip(&api, "large", 2 * MB).await;
+        let (topic, subscription) = api.pair().await;
+        eventually("the neighbour's turn", SOON, async || {
+            match api.call(publish_request(&topic, [message(vec![1; 2 * MB])])).await {
+                Err(failure) if failure.code == tonic::Code::ResourceExhausted => false,
+                published => published.map(|_| true).unwrap(),
+            }
+        })
+        .await;
+        assert_eq!(api.take(&subscription).await.message.data.len(), 2 * MB);
     }
-    eventually("all memory to return", PATIENCE, async || metric(&fixture, "memory_used_bytes").await == 0).await;
+    eventually("all memory to return", SOON, async || metric(&fixture, "memory_used_bytes").await == 0).await;
     drop((half_sent, uploads));
 }
 
@@ -210,11 +219,11 @@ async fn a_push_that_was_read_but_not_answered_holds_little_memory(backend: Back
     let push = PushConfig { push_endpoint, ..Default::default() };
     let (topic, _) = api.pair_with(|s| (s.push_config, s.ack_deadline_seconds) = (Some(push), 600)).await;
     api.publish(&topic, vec![message("opens the window"); 40]).await;
-    eventually("acks", PATIENCE, async || metric(&fixture, "subscription_ack_messages_total").await == 40).await;
+    eventually("acks", SOON, async || metric(&fixture, "subscription_ack_messages_total").await == 40).await;
     for _ in 0..20 {
         api.publish(&topic, [message(vec![1; MB])]).await;
     }
-    eventually("every request", PATIENCE, async || hanging.load(SeqCst) == 20).await;
+    eventually("every request", SOON, async || hanging.load(SeqCst) == 20).await;
     // Only the end of a body can still be in the node's buffers.
     assert!((MB..8 * MB).contains(&metric(&fixture, "memory_used_bytes").await));
     round_trip(&api, "small", 1000).await;
@@ -235,7 +244,7 @@ async fn endpoints_that_read_nothing_leave_room_for_a_healthy_one(backend: Backe
         api.publish(&topic, [message(vec![1; MB])]).await;
     }
     // Taking turns with the others would need several minutes.
-    eventually("every message", PATIENCE, async || healthy.count() == 20).await;
+    eventually("every message", SOON, async || healthy.count() == 20).await;
     #[cfg(target_os = "linux")]
     {
         // Each line has the local address, the remote address, the state, and then the bytes in the send queue.
@@ -262,7 +271,7 @@ async fn large_dead_letters_pass_through_a_small_budget(backend: Backend) {
     for _ in 0..5 {
         api.nack(&subscription, &api.pull(&subscription, 8).await).await;
     }
-    eventually("forwarding", PATIENCE, async || metric(&fixture, "subscription_dead_letter_messages_total").await == 8).await;
+    eventually("forwarding", SOON, async || metric(&fixture, "subscription_dead_letter_messages_total").await == 8).await;
     assert!(api.pull(&watch, 8).await.iter().all(|letter| letter.message.data.len() == MB));
 }
 
@@ -286,7 +295,7 @@ async fn a_looping_or_greedy_transform_delays_no_other(backend: Backend) {
         publishes.spawn(async move { rest::call(address, &request).await });
     }
     let waiting = format!(r#"workers_waiting{{pool="transforms",project_id="{}",resource="topics/looping""#, api.project);
-    eventually("a queue", PATIENCE, async || metric(&fixture, &waiting).await >= 8).await;
+    eventually("a queue", SOON, async || metric(&fixture, &waiting).await >= 8).await;
     api.publish_texts(&trivial, &["m"]).await;
     assert!(metric(&fixture, &waiting).await > 1, "the publish waited for the whole queue");
     publishes.abort_all();
@@ -307,7 +316,7 @@ async fn a_quick_transform_overtakes_many_that_are_not_yet_known_to_loop(backend
     let mut publishes: JoinSet<_> =
         requests.into_iter().map(|request| async move { rest::call(address, &request).await }).collect();
     let waiting = r#"workers_waiting{pool="transforms""#;
-    eventually("a queue", PATIENCE, async || metric(&fixture, waiting).await >= 8).await;
+    eventually("a queue", SOON, async || metric(&fixture, waiting).await >= 8).await;
     api.publish_texts(&trivial, &["m"]).await;
     let ahead = std::iter::from_fn(|| publishes.try_join_next()).count();
     assert!(ahead < 7, "the publish waited for {ahead} looping functions");
