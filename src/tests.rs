@@ -4,6 +4,5 @@
 mod formats;
 mod fuzzing;
 mod manual;
-#[allow(dead_code, reason = "shared with the integration tests")]
-#[path = "../tests/integration/fixture/wait.rs"]
-mod wait;
+
+use crate::broker::conformance::wait;

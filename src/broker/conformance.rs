@@ -16,6 +16,9 @@ pub mod promises;
 #[path = "../../tests/integration/fixture/redis_process.rs"]
 pub mod redis_process;
 pub mod tenants;
+#[allow(dead_code, reason = "shared with the integration tests")]
+#[path = "../../tests/integration/fixture/wait.rs"]
+pub mod wait;
 
 use std::{
     collections::HashMap,
@@ -102,9 +105,15 @@ impl Rigs {
 
 pub const START_MS: u64 = 1_700_000_000_000;
 
+/// How many seeds a random search tries: `few` before a commit, and `many` in `tests/run checks`. The profile `checks` in
+/// `.config/nextest.toml` must select the test.
+pub fn seed_count(few: u32, many: u32) -> u32 {
+    if std::env::var_os("LANDLINE_WIDE_SEARCH").is_some() { many } else { few }
+}
+
 /// Awaits an event that must happen. The timeout only ends a test that hangs.
 pub async fn expect<T>(what: &str, event: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), event).await.unwrap_or_else(|_| panic!("{what} did not happen"))
+    tokio::time::timeout(wait::SOON, event).await.unwrap_or_else(|_| panic!("{what} did not happen"))
 }
 
 /// Calls without the arguments that most tests have no use for.

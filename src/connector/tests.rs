@@ -154,7 +154,7 @@ async fn an_entry_is_retired_when_its_subscription_changes_on_any_node() {
     assert!(!here.is_retired() && !there.is_retired());
     rig.connector.update_subscription(update, &mask(&["ack_deadline_seconds"])).await.unwrap();
     assert!(here.is_retired());
-    tokio::time::timeout(std::time::Duration::from_secs(10), there.retired()).await.unwrap();
+    tokio::time::timeout(crate::broker::conformance::wait::SOON, there.retired()).await.unwrap();
     assert_eq!(rig.connector.resources.subscription(&name).await.unwrap().subscription.ack_deadline_seconds, 33);
     assert_eq!(other.resources.subscription(&name).await.unwrap().subscription.ack_deadline_seconds, 33);
 

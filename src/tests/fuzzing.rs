@@ -14,17 +14,15 @@ use tower::{Service, ServiceExt};
 use crate::{
     api::{proto::pubsub::PubsubMessage, rest},
     auth::jwt::Unverified,
-    broker::{LeaseToken, QueueRef},
+    broker::{LeaseToken, QueueRef, conformance::seed_count},
     connector::delivery::ack_id::AckIds,
     model::{EncodedMessage, SubscriptionName, TopicName},
     rules::filter::Filter,
     tls::PeerName,
 };
 
-const DEFAULT_CASES: u32 = 2000;
-
 fn run<S: Strategy>(inputs: &S, check: impl Fn(S::Value) -> Result<(), TestCaseError>) {
-    let cases = std::env::var("LANDLINE_FUZZ_CASES").ok().and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_CASES);
+    let cases = std::env::var("LANDLINE_FUZZ_CASES").ok().and_then(|text| text.parse().ok()).unwrap_or(seed_count(200, 2000));
     let config = ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() };
     let began = Instant::now();
     TestRunner::new(config).run(inputs, check).unwrap();

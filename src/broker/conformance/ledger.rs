@@ -439,11 +439,11 @@ impl<B: Engine> Ledger<B> {
     }
 }
 
-/// Seeds of the 16 runs of one test: from `PROPTEST_RNG_SEED` on, or from a new one.
+/// Seeds of the runs of one test: from `PROPTEST_RNG_SEED` on, or from a new one.
 pub fn seeds() -> impl Iterator<Item = u64> {
     let given = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
     let first = given.unwrap_or_else(rand::random);
-    (0..16).map(move |n| first.wrapping_add(n))
+    (0..super::seed_count(2, 16)).map(move |n| first.wrapping_add(n.into()))
 }
 
 /// Runs a plan on the rig's broker and further nodes of the same store. `disturb` is told when the callers begin, and that

@@ -20,6 +20,7 @@ use std::{
 };
 
 use super::{log::LogOptions, *};
+use crate::broker::conformance::wait::SOON;
 use crate::{
     broker::{
         Effect, Expect, Target,
@@ -95,7 +96,7 @@ impl Rig {
     pub async fn wait_for_log_space(&self) {
         let started = Instant::now();
         while self.broker.shared.log.admit(AppendKind::Data).is_err() {
-            assert!(started.elapsed().as_secs() < 60, "the log has no next segment");
+            assert!(started.elapsed() < SOON, "the log has no next segment");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
@@ -141,7 +142,7 @@ impl Rig {
             if state.index.unwritten().is_empty() && state.keys.unwritten().is_empty() {
                 return;
             }
-            assert!(started.elapsed().as_secs() < 60, "the pages are never written to the log");
+            assert!(started.elapsed() < SOON, "the pages are never written to the log");
         }
     }
 }

@@ -38,6 +38,7 @@ use super::{
     queue::{journal, replica, spill},
     *,
 };
+use crate::broker::conformance::wait::SOON;
 use crate::{
     broker::{
         Appended, Effect, Target,
@@ -159,11 +160,11 @@ pub(crate) fn empty_schema() -> String {
 }
 
 async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(40), future).await.expect("timed out")
+    tokio::time::timeout(SOON, future).await.expect("timed out")
 }
 
 async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(40);
+    let deadline = tokio::time::Instant::now() + SOON;
     while !holds().await {
         assert!(tokio::time::Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;

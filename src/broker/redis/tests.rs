@@ -37,6 +37,7 @@ mod verifying;
 use std::sync::atomic::AtomicU64;
 
 use super::{keys::CATALOG, slots::slot_of, *};
+use crate::broker::conformance::wait::SOON;
 use crate::{
     broker::{
         Appended, Backoff, Effect, Expect, Placement, QueueConfig, Target, TopicConfig,
@@ -94,7 +95,7 @@ impl Rig {
 
 /// Waits until something holds.
 pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let until = tokio::time::Instant::now() + Duration::from_secs(20);
+    let until = tokio::time::Instant::now() + SOON;
     while !holds().await {
         assert!(tokio::time::Instant::now() < until, "{what} did not happen");
         tokio::time::sleep(Duration::from_millis(5)).await;

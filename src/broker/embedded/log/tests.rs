@@ -24,6 +24,7 @@ use std::{
 use futures::executor::block_on;
 
 use super::{AppendKind, Appended, Durability, Log, LogError, LogOptions, MIN_SEGMENT_BYTES, Os, Volume, shared::Shared};
+use crate::broker::conformance::wait::SOON;
 
 /// Failures and delays that tests ask for.
 #[derive(Default)]
@@ -90,7 +91,7 @@ fn put(log: &Log, body: &[u8]) -> Appended {
 
 /// Like [`put`], and waits where the next segment is not ready yet.
 fn append_waiting(log: &Log, body: &[u8]) -> Appended {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + SOON;
     loop {
         match append(log, AppendKind::Data, b"h", &[body]) {
             Ok(appended) => {
@@ -150,7 +151,7 @@ fn flip(path: &Path, offset: u64) {
 }
 
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + SOON;
     while !condition() {
         assert!(Instant::now() < deadline, "{what} did not happen within 30 seconds");
         std::thread::yield_now();

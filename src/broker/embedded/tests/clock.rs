@@ -53,9 +53,9 @@ async fn a_lease_is_not_longer_when_nobody_asks_after_the_clock_was_set_back() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), noticed).await.unwrap();
+    tokio::time::timeout(SOON, noticed).await.unwrap();
     rig.pass(10_050);
-    tokio::time::timeout(Duration::from_secs(30), session.woken()).await.unwrap();
+    tokio::time::timeout(SOON, session.woken()).await.unwrap();
     assert_eq!(rig.lease(&queue, &session, 10).await.len(), 1);
 }
 

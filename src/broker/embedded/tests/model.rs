@@ -82,7 +82,7 @@ async fn a_lease_that_outlives_a_dead_letter_takes_later_ones_back_when_it_expir
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::broker::conformance::seed_count(40, 200), ..ProptestConfig::default() })]
 
     #[test]
     fn random_failures_of_one_key_match_the_model(
@@ -101,7 +101,7 @@ proptest! {
 
 proptest! {
     // Each restart opens a log on disk anew, so fewer cases take as long.
-    #![proptest_config(ProptestConfig { cases: 25, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::broker::conformance::seed_count(5, 25), ..ProptestConfig::default() })]
 
     #[test]
     fn random_operations_and_restarts_keep_the_promises(steps in steps(), kinds in kinds()) {

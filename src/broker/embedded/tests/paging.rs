@@ -134,7 +134,8 @@ async fn random_run(seed: u64) {
 
 #[tokio::test]
 async fn random_operations_on_unloaded_blocks_match_a_model() {
-    for seed in 0..std::env::var("PAGING_SEEDS").map_or(12, |count| count.parse().unwrap()) {
+    let usual = u64::from(crate::broker::conformance::seed_count(2, 12));
+    for seed in 0..std::env::var("PAGING_SEEDS").map_or(usual, |count| count.parse().unwrap()) {
         random_run(seed).await;
     }
 }

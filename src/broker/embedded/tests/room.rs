@@ -68,7 +68,7 @@ async fn what_nobody_needs_any_more_takes_no_room() {
         rig.checkpoint();
         // The segment being filled and those in the pool; files are deleted on a thread of their own.
         let most = 4 * u64::from(SEGMENT_BYTES);
-        let until = Instant::now() + Duration::from_secs(30);
+        let until = Instant::now() + SOON;
         while bytes(&rig) > most {
             assert!(Instant::now() < until, "{way}: {} of {full} bytes", bytes(&rig));
             tokio::task::yield_now().await;

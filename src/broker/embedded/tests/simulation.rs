@@ -14,7 +14,7 @@ mod world;
 use std::{collections::BTreeMap, ops::Range};
 
 use self::world::World;
-use crate::broker::embedded::log::Fault;
+use crate::broker::{conformance::seed_count, embedded::log::Fault};
 
 /// How often each kind of event happened.
 type Counts = BTreeMap<&'static str, u64>;
@@ -46,14 +46,19 @@ fn run_many(seeds: Range<u64>, crashes: u64, trace: bool) -> Counts {
 
 #[test]
 fn the_engine_is_safe_under_faults_and_live_after_them() {
-    const SEEDS: u64 = 70;
+    const SEEDS: u32 = 70;
     let setting = |name| std::env::var(name).ok().map(|value: String| value.parse::<u64>().expect(name));
     if let Some(seed) = setting("LANDLINE_SIMULATION_SEED") {
         let crashes = setting("LANDLINE_SIMULATION_CRASHES");
         run_many(seed..u64::MAX, crashes.unwrap_or(0), crashes.is_none());
         return;
     }
-    let counts = run_many(0..SEEDS, u64::MAX, false);
+    let seeds = seed_count(5, SEEDS);
+    let counts = run_many(0..seeds.into(), u64::MAX, false);
+    if seeds < SEEDS {
+        return;
+    }
+
     let expected = [
         "power failures",
         "crashes during recovery",

@@ -363,7 +363,7 @@ async fn a_failover_by_sentinel_loses_nothing_that_replicas_confirmed() {
     }
     assert_eq!(confirmed.failures, 0);
     master.kill();
-    let (until, mut n) = (tokio::time::Instant::now() + Duration::from_secs(30), 40);
+    let (until, mut n) = (tokio::time::Instant::now() + SOON, 40);
     let before = confirmed.published.len();
     while confirmed.published.len() < before + 20 {
         assert!(tokio::time::Instant::now() < until, "nothing is confirmed after the failover");

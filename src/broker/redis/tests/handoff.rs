@@ -8,6 +8,7 @@ use super::{
     server::Server,
     *,
 };
+use crate::broker::conformance::wait::SOON;
 use crate::broker::{
     AckOrder, LeaseMode, Urgency,
     conformance::{Shorthand, stream_demand},
@@ -28,7 +29,7 @@ pub async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>, window
         if !leased.is_empty() {
             return leased;
         }
-        tokio::time::timeout(Duration::from_secs(20), session.woken()).await.expect("the stream was not woken");
+        tokio::time::timeout(SOON, session.woken()).await.expect("the stream was not woken");
     }
 }
 
@@ -323,7 +324,7 @@ async fn a_message_in_its_grace_period_is_skipped_and_offered_to_another_stream(
         // The grace period begins with this request, before it is sent.
         assert!(rig.broker.leased(demand.clone()).await.unwrap().is_empty());
         assert!(demand.grace.take_deferred());
-        tokio::time::timeout(Duration::from_secs(20), other.woken()).await.unwrap();
+        tokio::time::timeout(SOON, other.woken()).await.unwrap();
         assert_eq!(rig.lease_as_stream(&queue, &other, 10).await.iter().map(text).collect::<Vec<_>>(), ["a", "b"]);
     }
 }

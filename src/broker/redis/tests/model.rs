@@ -30,7 +30,7 @@ async fn run(steps: Vec<Step>, kinds: Kinds, shares_from_step: usize) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::broker::conformance::seed_count(10, 100), ..ProptestConfig::default() })]
 
     #[test]
     #[ignore = "needs Redis; run tests/run"]

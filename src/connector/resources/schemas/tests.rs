@@ -337,7 +337,7 @@ async fn another_node_follows_the_revisions_of_this_one() {
     let wire = EncodedMessage::encode(br#"{"a":1}"#, [], "").wire().clone();
     assert!(other.publish(&topic(), vec![wire.clone()]).await.is_err());
     rig.connector.commit_schema(&name("sch"), avro(A)).await.unwrap();
-    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
+    let deadline = tokio::time::Instant::now() + crate::broker::conformance::wait::SOON;
     while let Err(error) = other.publish(&topic(), vec![wire.clone()]).await {
         assert!(tokio::time::Instant::now() < deadline, "{error}");
         tokio::task::yield_now().await;

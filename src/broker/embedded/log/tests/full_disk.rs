@@ -44,7 +44,7 @@ fn small_options(directory: &Path) -> LogOptions {
 /// Appends messages until they are refused for want of space.
 fn fill(log: &Log) -> Vec<Appended> {
     let mut written = Vec::new();
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + SOON;
     loop {
         match append(log, AppendKind::Data, b"h", &[&[written.len() as u8; 2000]]) {
             Ok(appended) => written.push(appended),

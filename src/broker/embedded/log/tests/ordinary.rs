@@ -280,7 +280,7 @@ fn many_waiters_share_writes_and_all_of_them_go_on() {
     };
     let tasks: Vec<_> = (0..200).map(|n| runtime.spawn(publish(n))).collect();
     let all = async { futures::future::try_join_all(tasks).await.unwrap() };
-    runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), all).await.unwrap() });
+    runtime.block_on(async { tokio::time::timeout(SOON, all).await.unwrap() });
     drop(runtime);
     drop(log);
     let (_log, found) = open_after(LogOptions { segment_bytes: 1 << 20, ..options(directory.path()) }, 0).unwrap();

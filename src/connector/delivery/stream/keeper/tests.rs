@@ -19,7 +19,6 @@ use crate::{
 
 const STEP: Duration = Duration::from_millis(250);
 const HOUR: Duration = Duration::from_secs(3600);
-const SEEDS: u64 = 36;
 
 struct World {
     rig: Rig,
@@ -150,7 +149,7 @@ async fn run_backlog(seed: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn clients_that_pause_run_each_job_once_at_its_first_attempt() {
-    for seed in 0..SEEDS {
+    for seed in 0..u64::from(crate::broker::conformance::seed_count(6, 36)) {
         run_backlog(seed).await;
     }
 }

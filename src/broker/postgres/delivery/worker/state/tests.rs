@@ -68,7 +68,7 @@ pub enum Workload {
 }
 
 impl Workload {
-    fn seeds(self) -> u64 {
+    fn seeds(self) -> u32 {
         if self == Self::Plain { 2000 } else { 200 }
     }
 
@@ -333,7 +333,12 @@ impl World {
 
 /// The first of some violations that a seed leads to, with its history.
 async fn search(workload: Workload, fault: Option<Fault>, is_wanted: impl Fn(Violation) -> bool) -> Option<String> {
-    for seed in 0..workload.seeds() {
+    let seeds = if fault.is_some() {
+        workload.seeds()
+    } else {
+        crate::broker::conformance::seed_count(workload.seeds() / 10, workload.seeds())
+    };
+    for seed in 0..u64::from(seeds) {
         let mut random = StdRng::seed_from_u64(seed);
         let network = [Network::Reliable, Network::Lossy, Network::Reliable, Network::Lossy, Network::Pooler][seed as usize % 5];
         let nodes: Vec<_> = (0..random.random_range(2..=3)).map(|id| Node::new(id, network, fault)).collect();
