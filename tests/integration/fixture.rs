@@ -9,6 +9,7 @@ pub mod collector;
 pub mod encryption;
 pub mod failure;
 pub mod keys;
+mod lists;
 pub mod message;
 pub mod monitoring;
 pub mod node;
@@ -25,6 +26,7 @@ pub mod tls;
 pub mod wait;
 
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, SystemTime},
@@ -66,126 +68,6 @@ pub enum Backend {
     Postgres,
     /// Two nodes on one PostgreSQL server; calls go to them in turn.
     PostgresTwoNodes,
-}
-
-/// Makes a test on each backend of each `async fn name(backend: Backend)` in the list. See [`tests_on`] for the attributes.
-#[macro_export]
-macro_rules! for_every_backend {
-    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
-        $crate::tests_on! {
-            $(#$attribute)*
-            [embedded Embedded, redis Redis, redis_cluster RedisCluster, two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes]
-            $($name)+
-        }
-    };
-}
-
-/// The same for tests that restart the server and need their messages back.
-#[macro_export]
-macro_rules! for_durable_backends {
-    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
-        $crate::tests_on! {
-            $(#$attribute)*
-            [embedded Embedded, redis Redis, postgres Postgres]
-            $($name)+
-        }
-    };
-}
-
-/// The same for tests that don't depend on where messages are kept.
-#[macro_export]
-macro_rules! for_one_backend {
-    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
-        $crate::tests_on! {
-            $(#$attribute)*
-            [embedded Embedded]
-            $($name)+
-        }
-    };
-}
-
-/// The same for tests of several servers on one store.
-#[macro_export]
-macro_rules! for_two_nodes {
-    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
-        $crate::tests_on! {
-            $(#$attribute)*
-            [two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes]
-            $($name)+
-        }
-    };
-}
-
-/// The same for tests that do something to Redis.
-#[macro_export]
-macro_rules! for_redis {
-    ($(#$attribute:tt)* $($name:ident),+ $(,)?) => {
-        $crate::tests_on! {
-            $(#$attribute)*
-            [redis Redis]
-            $($name)+
-        }
-    };
-}
-
-/// Makes a test of each function on each of these backends. A list can begin with two attributes, in this order:
-///
-/// - `#[before_commit(Embedded, TwoNodes)]` names the backends on which `tests/run` runs the list. The default is all but
-///   `RedisCluster`. The names of the other tests end in `::weekly`, and `tests/run tests:remaining` runs them.
-/// - An attribute for the embedded tests, such as `#[ignore = "needs Redis; run tests/run"]` if the functions need more than a node.
-///   `cargo test` always ignores the tests on Redis and PostgreSQL.
-#[macro_export]
-macro_rules! tests_on {
-    (@list $tier:tt #[$attribute:meta] $backends:tt $($name:ident)+) => {
-        $($crate::tests_on! { @module $tier [$attribute] $name $backends })+
-    };
-    (@list $tier:tt $backends:tt $($name:ident)+) => { $($crate::tests_on! { @module $tier [] $name $backends })+ };
-    (@module ($($before_commit:ident),*) $attribute:tt $name:ident [$($label:ident $backend:ident),+]) => {
-        mod $name {
-            // Rejects a misspelled backend.
-            const _: &[$crate::fixture::Backend] = &[$($crate::fixture::Backend::$before_commit),*];
-
-            // A macro can compare two names only by matching one against a rule that contains the other.
-            macro_rules! in_its_tier {
-                $(($before_commit $test:tt) => { $crate::tests_on! { @before_commit $test } };)*
-                ($other:ident $test:tt) => { $crate::tests_on! { @weekly $test } };
-            }
-            $(in_its_tier! { $backend [$attribute $name $label $backend] })+
-        }
-    };
-    (@before_commit [$attribute:tt $name:ident $label:ident $backend:ident]) => {
-        $crate::tests_on! { @backend $attribute [super::$name] $label $backend }
-    };
-    (@weekly [$attribute:tt $name:ident $label:ident $backend:ident]) => {
-        mod $label {
-            $crate::tests_on! { @backend $attribute [super::super::$name] weekly $backend }
-        }
-    };
-    (@backend $attribute:tt $function:tt $label:ident Embedded) => {
-        $crate::tests_on! { @test $attribute $function $label Embedded }
-    };
-    (@backend $attribute:tt $function:tt $label:ident Postgres) => {
-        $crate::tests_on! { @test [ignore = "needs PostgreSQL; run tests/run"] $function $label Postgres }
-    };
-    (@backend $attribute:tt $function:tt $label:ident PostgresTwoNodes) => {
-        $crate::tests_on! { @test [ignore = "needs PostgreSQL; run tests/run"] $function $label PostgresTwoNodes }
-    };
-    (@backend $attribute:tt $function:tt $label:ident $backend:ident) => {
-        $crate::tests_on! { @test [ignore = "needs Redis; run tests/run"] $function $label $backend }
-    };
-    (@test [$($attribute:meta)?] [$function:path] $label:ident $backend:ident) => {
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        $(#[$attribute])?
-        async fn $label() {
-            $function($crate::fixture::Backend::$backend).await;
-        }
-    };
-    (#[before_commit $tier:tt] $($list:tt)+) => { $crate::tests_on! { @list $tier $($list)+ } };
-    ($(#[$attribute:meta])? [$($backends:tt)+] $($name:ident)+) => {
-        $crate::tests_on! {
-            @list (Embedded, Redis, TwoNodes, Sentinel, Postgres, PostgresTwoNodes) $(#[$attribute])? [$($backends)+] $($name)+
-        }
-    };
 }
 
 /// One or two servers on a fresh store. Everything ends with it.
@@ -306,6 +188,14 @@ impl Fixture {
         }
     }
 
+    /// Lets a lease or a backoff of this length end, and checks that nothing is delivered just before.
+    pub async fn wait_out(&self, seconds: u64, mut is_delivered: impl AsyncFnMut() -> bool) {
+        const MARGIN: Duration = Duration::from_millis(50);
+        self.advance(Duration::from_secs(seconds) - MARGIN).await;
+        assert!(!is_delivered().await, "a message was delivered before {seconds} s had passed");
+        self.advance(MARGIN + Duration::from_secs(1)).await;
+    }
+
     /// Lets time pass in which no node renews its heartbeat or accepts an extension. Stop the nodes or the broker first.
     pub async fn lapse(&self, time: Duration) {
         match &self.clock {
@@ -333,7 +223,14 @@ impl Fixture {
     pub async fn api_over(&self, transport: Transport) -> Api {
         let number = self.apis.fetch_add(1, Ordering::Relaxed);
         let addresses: Vec<_> = self.nodes.iter().map(|n| n.address).collect();
-        Api::connect(&addresses, format!("test-project-{number}"), transport).await
+        self.connect(&addresses, format!("test-project-{number}"), transport).await
+    }
+
+    /// On the real clock, its leases outlast the test, so that a slow machine causes no redelivery.
+    async fn connect(&self, addresses: &[SocketAddr], project: String, transport: Transport) -> Api {
+        let mut api = Api::connect(addresses, project, transport).await;
+        api.ack_deadline_seconds = self.clock.is_none().then_some(600);
+        api
     }
 
     /// One client a transport, each in a project of its own: a case runs once with each.
@@ -343,7 +240,7 @@ impl Fixture {
 
     /// A client of one node only, in the project of another client.
     pub async fn api_of_node(&self, node: usize, like: &Api) -> Api {
-        Api::connect(&[self.nodes[node].address], like.project.clone(), Transport::Grpc).await
+        self.connect(&[self.nodes[node].address], like.project.clone(), Transport::Grpc).await
     }
 
     /// Kills every server (SIGKILL) and starts it again on its port and data.

@@ -8,7 +8,12 @@ use crate::{
     model::EncodedMessage,
 };
 
-conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run"] deduplication, deferral, promises }
+/// The same suites run on one node before a commit.
+mod checks {
+    use super::*;
+
+    conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run checks"] deduplication, deferral, promises }
+}
 
 pub type Rig = conformance::Rig<Pair>;
 
