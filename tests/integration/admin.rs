@@ -19,10 +19,9 @@ use serde_json::Value;
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 
-use crate::fixture::{Api, Backend, Fixture, OWN_ADDRESS, node::binary, rest, within};
+use crate::fixture::{Api, Backend, Fixture, OWN_ADDRESS, node::binary, rest, wait::SOON, within};
 
 const PASSWORD: &str = "correct horse battery staple";
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Runs each test on the embedded broker, and on two nodes of each other broker.
 macro_rules! for_each_broker {
@@ -100,7 +99,7 @@ impl Site {
     }
 
     async fn run(&self, arguments: &[&str]) -> Outcome {
-        let output = within(PATIENCE, "the command", self.command(arguments).output()).await.unwrap();
+        let output = within(SOON, "the command", self.command(arguments).output()).await.unwrap();
         let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         Outcome { code: output.status.code().unwrap(), stdout, stderr }
     }

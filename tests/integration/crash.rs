@@ -19,7 +19,7 @@ mod workload;
 use std::time::Duration;
 
 use crate::{
-    fixture::{Backend, Fixture},
+    fixture::{Backend, Fixture, wait::SOON},
     for_one_backend,
 };
 
@@ -67,7 +67,7 @@ async fn a_full_disk_refuses_publishes_and_loses_nothing(backend: Backend) {
         for part in received.chunks(50) {
             api.ack(&subscription, part).await;
         }
-        crate::fixture::eventually("there is room again", Duration::from_secs(30), async || {
+        crate::fixture::eventually("there is room again", SOON, async || {
             let Ok(answer) = api.call(large_batch(&topic)).await else { return false };
             let received = api.pull(&subscription, answer.message_ids.len()).await;
             api.ack(&subscription, &received).await;

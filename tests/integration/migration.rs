@@ -25,7 +25,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use landline::api::proto::{
@@ -47,6 +46,7 @@ use crate::{
         message::{Build, Received},
         node::binary,
         ports, timestamp,
+        wait::SOON,
         wait::eventually,
     },
     for_one_backend,
@@ -60,8 +60,6 @@ for_one_backend!(
 
 /// Ordering keys, each with a publisher that waits for each confirmation.
 const KEYS: usize = 8;
-/// For what comes after a lease and its grace have ended, on a busy machine.
-const LONG: Duration = Duration::from_secs(150);
 
 /// A server, its admin address, and a client in the project.
 struct Place {
@@ -143,7 +141,7 @@ impl Publishers {
     /// Waits until each key has so many more.
     async fn more(&self, count: u64) {
         let goal: Vec<_> = self.counts().into_iter().map(|n| n + count).collect();
-        eventually("messages are published", LONG, async || self.counts().iter().zip(&goal).all(|(n, goal)| n >= goal)).await;
+        eventually("messages are published", SOON, async || self.counts().iter().zip(&goal).all(|(n, goal)| n >= goal)).await;
     }
 }
 
@@ -287,7 +285,7 @@ async fn a_project_moves_without_a_stop(backend: Backend) {
 
     // Publishers move. Those with ordering keys wait until what they published is at the new place.
     publishers.pause.send_replace(true);
-    eventually("publishers pause", LONG, async || publishers.paused.load(Relaxed) == KEYS as u64).await;
+    eventually("publishers pause", SOON, async || publishers.paused.load(Relaxed) == KEYS as u64).await;
     old.drained("mirror").await;
     *publishers.place.lock() = new.api.clone();
     publishers.pause.send_replace(false);
@@ -303,7 +301,7 @@ async fn a_project_moves_without_a_stop(backend: Backend) {
     // Each key can have one publish in flight that is stored before the moment and confirmed after it.
     let moment = timestamp(0);
     let before: Vec<_> = publishers.counts().into_iter().map(|count| count + 1).collect();
-    eventually("subscribers have seen what was there", LONG, async || billing.has(&before)).await;
+    eventually("subscribers have seen what was there", SOON, async || billing.has(&before)).await;
     stop_old.store(true, Relaxed);
     on_old.await.unwrap();
     let seek = SeekRequest { subscription: new.api.subscription("billing"), target: Some(Target::Time(moment)) };

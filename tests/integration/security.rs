@@ -463,7 +463,7 @@ async fn an_open_stream_ends_when_its_caller_loses_the_permission(backend: Backe
             }
         }
     };
-    assert_eq!(within(SOON * 3, "the stream ends", ended).await.code(), Code::PermissionDenied);
+    assert_eq!(within(SOON, "the stream ends", ended).await.code(), Code::PermissionDenied);
 }
 
 async fn a_stream_takes_over_only_from_its_own_caller(backend: Backend) {

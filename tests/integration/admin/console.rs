@@ -277,7 +277,7 @@ async fn identical_findings_do_not_displace_others(backend: Backend) {
     api.publish(&topic, texts("m", 1)).await;
     assert_eq!(console.post(&format!("{}/pause", path(&paused)), &[]).await.0, StatusCode::OK);
 
-    eventually("both findings", 4 * SOON, async || {
+    eventually("both findings", SOON, async || {
         tokio::time::sleep(POLL).await;
         let page = console.page("/").await;
         let list = page.split("class=\"card attention\"").nth(1).and_then(|rest| rest.split("</ul>").next()).unwrap_or_default();
@@ -708,14 +708,14 @@ async fn ten_thousand_subscriptions_stay_usable(backend: Backend) {
     let found = page(&format!("/subscriptions?project={}&prefix=sub-09", api.project)).await;
     assert!(found.contains("sub-09049") && !found.contains("sub-09050") && found.contains("rel=\"next\""), "{found}");
     // The first page of all comes before its totals if they take long.
-    eventually("the totals", Duration::from_secs(60), async || {
+    eventually("the totals", SOON, async || {
         tokio::time::sleep(POLL).await;
         let overview = page("/").await;
         overview.contains("<b>10000</b><span><a href=\"/subscriptions\">")
             && overview.contains("<b>10000</b><span>unacknowledged")
     })
     .await;
-    eventually("every subscription to have a state", Duration::from_secs(60), async || {
+    eventually("every subscription to have a state", SOON, async || {
         tokio::time::sleep(POLL).await;
         page("/subscriptions?state=error").await.contains("1 to 50 of 10000 matches")
     })
@@ -723,7 +723,7 @@ async fn ten_thousand_subscriptions_stay_usable(backend: Backend) {
     // Sorting covers every subscription, not only those on the page.
     let last = api.subscription("sub-09999");
     api.take(&last).await;
-    eventually("the sort order", Duration::from_secs(60), async || {
+    eventually("the sort order", SOON, async || {
         tokio::time::sleep(POLL).await;
         page("/subscriptions?sort=backlog").await.contains("sub-09999")
     })

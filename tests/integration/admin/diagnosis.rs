@@ -72,7 +72,7 @@ impl Site {
             {
                 return diagnosis;
             }
-            assert!(began.elapsed() < PATIENCE, "expected {causes:?} with {evidence:?}: {diagnosis:#}");
+            assert!(began.elapsed() < SOON, "expected {causes:?} with {evidence:?}: {diagnosis:#}");
             tokio::time::sleep(Duration::from_millis(400)).await;
         }
     }
@@ -85,7 +85,7 @@ impl Site {
             if parts.iter().all(|part| html.contains(part)) {
                 return html;
             }
-            assert!(began.elapsed() < PATIENCE, "expected {parts:?} in {path}: {html}");
+            assert!(began.elapsed() < SOON, "expected {parts:?} in {path}: {html}");
             tokio::time::sleep(Duration::from_millis(400)).await;
         }
     }
@@ -176,7 +176,7 @@ async fn delivery_failures_are_diagnosed(backend: Backend) {
     assert!(site.metric("transform_failures_total", "transform").await >= 1.0);
     assert_mentions(&site.fixture.nodes.last().unwrap().log_tail(), &["a message transform fails"]);
     api.update_subscription(&transformed, &["message_transforms"], |_| {}).await.unwrap();
-    api.ack(&transformed, [&stream.message_within(PATIENCE).await]).await;
+    api.ack(&transformed, [&stream.message().await]).await;
     site.expect(&transformed, &[], &[]).await;
 
     let ordered = site.stage("ordered", 900, backing_off(true)).await;
@@ -262,7 +262,7 @@ async fn unread_messages_are_shown(backend: Backend) {
     let waiting = stream.message().await;
 
     let id = subscription.rsplit('/').next().unwrap();
-    eventually("the metric counts it", PATIENCE, async || site.metric("num_unread_messages", id).await == 1.0).await;
+    eventually("the metric counts it", SOON, async || site.metric("num_unread_messages", id).await == 1.0).await;
     let diagnosis = site.run(&["diagnose", &subscription]).await.stdout;
     assert_mentions(&diagnosis, &["Unread:       1 in flight", "library Go, 2 of 1000 outstanding, 1 unread"]);
     site.expect(&subscription, &[], &[]).await;
@@ -273,7 +273,7 @@ async fn unread_messages_are_shown(backend: Backend) {
     assert_mentions(&diagnosis["consumers"].to_string(), &[r#""library":"Go""#, r#""library":"other""#]);
 
     site.api.extend(&subscription, [&waiting], 600).await;
-    eventually("it is read", PATIENCE, async || site.metric("num_unread_messages", id).await == 0.0).await;
+    eventually("it is read", SOON, async || site.metric("num_unread_messages", id).await == 0.0).await;
     site.expect(&subscription, &[], &[]).await;
 }
 
@@ -327,7 +327,7 @@ async fn settings_are_diagnosed(backend: Backend) {
     let topic = Topic { name: api.topic("old"), message_retention_duration: Some(seconds(36_000)), ..Topic::default() };
     api.ok(UpdateTopicRequest { topic: Some(topic), update_mask: Some(mask(&["message_retention_duration"])) }).await;
     site.expect(&old, &["no_consumer"], &[]).await;
-    eventually("the ratio follows the topic", PATIENCE, async || site.metric("retention_used_ratio", "old").await < 0.1).await;
+    eventually("the ratio follows the topic", SOON, async || site.metric("retention_used_ratio", "old").await < 0.1).await;
 }
 
 async fn all_subscriptions_are_checked_at_once(backend: Backend) {
@@ -400,7 +400,7 @@ async fn a_node_that_does_not_reply_is_reported_and_rejoins(backend: Backend) {
             postgres.as_ref().unwrap().connect("landline").await.query(sql, &[]).await.unwrap().len() == 2
         }
     };
-    eventually("only the two registrations remain", 2 * PATIENCE, is_clean).await;
+    eventually("only the two registrations remain", SOON, is_clean).await;
 }
 
 async fn a_denied_push_endpoint_is_diagnosed(backend: Backend) {
@@ -493,7 +493,7 @@ async fn viewing_does_not_count_as_use(backend: Backend) {
     // A node removes expired subscriptions soon after it starts.
     site.fixture.crash_and_restart();
     let api = site.fixture.api_of_node(0, &site.api).await;
-    eventually("only the used subscription remains", PATIENCE, async || {
+    eventually("only the used subscription remains", SOON, async || {
         let listed = api.ok(ListSubscriptionsRequest { project: api.parent(), ..Default::default() }).await;
         listed.subscriptions.iter().map(|subscription| &subscription.name).eq([&used])
     })

@@ -43,7 +43,7 @@ impl Site {
             }
 
             let Outcome { code: actual, stdout, stderr } = outcome;
-            assert!(began.elapsed() < PATIENCE, "expected {code} and {parts:?}, got {actual}: {stdout}{stderr}");
+            assert!(began.elapsed() < SOON, "expected {code} and {parts:?}, got {actual}: {stdout}{stderr}");
             tokio::time::sleep(Duration::from_millis(400)).await;
         }
     }
@@ -92,7 +92,7 @@ async fn a_full_broker_is_named_by_every_node(backend: Backend) {
 
     // Only the second node rejects a publish, and the first is asked.
     let api = site.fixture.api_of_node(1, &site.api).await;
-    eventually("the broker is full", PATIENCE, async || {
+    eventually("the broker is full", SOON, async || {
         let data: Vec<u8> = (0..500_000).map(|_| rand::random()).collect();
         api.call(publish_request(&topic, [message(data)])).await.is_err_and(|error| error.code == tonic::Code::ResourceExhausted)
     })

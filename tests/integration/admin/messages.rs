@@ -31,15 +31,15 @@ pub(super) struct Tail {
 
 impl Tail {
     pub async fn message(&mut self) -> Value {
-        serde_json::from_str(&within(PATIENCE, "a message", self.stdout.next_line()).await.unwrap().unwrap()).unwrap()
+        serde_json::from_str(&within(SOON, "a message", self.stdout.next_line()).await.unwrap().unwrap()).unwrap()
     }
 
     async fn notice(&mut self) -> String {
-        within(PATIENCE, "a notice", self.stderr.next_line()).await.unwrap().unwrap()
+        within(SOON, "a notice", self.stderr.next_line()).await.unwrap().unwrap()
     }
 
     async fn exit_code(&mut self) -> i32 {
-        within(PATIENCE, "the exit", self.child.wait()).await.unwrap().code().unwrap()
+        within(SOON, "the exit", self.child.wait()).await.unwrap().code().unwrap()
     }
 }
 

@@ -2,7 +2,7 @@
 
 mod durability;
 
-use std::{collections::BTreeMap, io::read_to_string, net::TcpListener, time::Duration};
+use std::{collections::BTreeMap, io::read_to_string, net::TcpListener};
 
 use flate2::read::GzDecoder;
 use landline::api::proto::pubsub::{DeadLetterPolicy, Topic};
@@ -343,6 +343,5 @@ async fn a_deleted_subscription_leaves_the_metrics(backend: Backend) {
     api.publish(&topic, [message("m").attribute("a", "b")]).await;
     assert!(Scrape::of(&admin).await.text.contains("subscription_id="));
     api.delete_subscription(&subscription).await;
-    eventually("its series to go", Duration::from_secs(10), async || !Scrape::of(&admin).await.text.contains("subscription_id="))
-        .await;
+    eventually("its series to go", SOON, async || !Scrape::of(&admin).await.text.contains("subscription_id=")).await;
 }

@@ -50,7 +50,7 @@ async fn only_the_source_subscription_receives_dead_letters(backend: Backend) {
     for _ in 0..5 {
         api.nack(&source, &api.pull(&source, 3).await).await;
     }
-    eventually("three dead letters", PATIENCE, async || site.backlog(&letters).await.len() == 3).await;
+    eventually("three dead letters", SOON, async || site.backlog(&letters).await.len() == 3).await;
     let (mut source_tail, mut healthy_tail) = (site.tail(&[&source]).await, site.tail(&[&healthy]).await);
 
     assert_eq!(site.redrive(0, &letters, &["--all", "--limit", "2"]).await, [2, 0, 1]);

@@ -102,7 +102,7 @@ async fn clients_that_never_close_do_not_delay_a_shutdown(backend: Backend) {
 
     // Waiting for either would exceed the default DRAIN_SECONDS.
     fixture.nodes[0].terminate();
-    assert!(fixture.nodes[0].wait(Duration::from_secs(60)).unwrap().success());
+    assert!(fixture.nodes[0].wait(SOON).unwrap().success());
     assert!(!fixture.nodes[0].log_tail().contains("the drain timed out"));
 }
 
@@ -139,7 +139,7 @@ async fn clients_that_do_not_read_do_not_delay_a_shutdown(backend: Backend) {
     }
 
     fixture.nodes[0].terminate();
-    let status = tokio::task::block_in_place(|| fixture.nodes[0].wait(Duration::from_secs(60)));
+    let status = tokio::task::block_in_place(|| fixture.nodes[0].wait(SOON));
     assert!(status.expect("the end of the process").success());
 }
 

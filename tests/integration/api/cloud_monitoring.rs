@@ -19,6 +19,7 @@ use crate::{
         eventually,
         monitoring::{BACKLOG, Monitoring, SERVICE, elements, interval, request, values},
         rest,
+        wait::SOON,
     },
     for_every_backend, for_one_backend, for_redis, for_two_nodes,
 };
@@ -38,8 +39,6 @@ for_one_backend!(
     unsupported_requests_get_an_error_that_names_the_cause,
 );
 
-/// Several samples, on a busy machine.
-const SAMPLED: Duration = Duration::from_secs(60);
 const PUBLISHED: &str = "topic/send_message_operation_count";
 const ACKS: &str = "subscription/ack_message_count";
 
@@ -116,7 +115,7 @@ async fn every_node_reports_the_backlog_and_the_counts(backend: Backend) {
             ("subscription/oldest_unacked_message_age", 1.0..=600.0),
             ("subscription/oldest_unacked_message_age_by_region", 1.0..=600.0),
         ] {
-            eventually(metric, SAMPLED, async || expected.contains(&client.values(request(metric, billing)).await[0][0])).await;
+            eventually(metric, SOON, async || expected.contains(&client.values(request(metric, billing)).await[0][0])).await;
         }
 
         for (metric, condition, expected) in [
@@ -125,7 +124,7 @@ async fn every_node_reports_the_backlog_and_the_counts(backend: Backend) {
             ("subscription/ack_message_count", billing, 3.0),
             ("subscription/dead_letter_message_count", billing, 1.0),
         ] {
-            eventually(metric, SAMPLED, async || total(&client, metric, condition).await == expected).await;
+            eventually(metric, SOON, async || total(&client, metric, condition).await == expected).await;
         }
 
         let age = client.values(request("subscription/oldest_unacked_message_age", billing)).await[0][0];
@@ -145,7 +144,7 @@ async fn observe_idle_subscriptions(fixture: &Fixture, count: usize) -> (Monitor
     let other = fixture.api_of_node(1, &api).await;
     let client = Monitoring::like(&api, fixture.nodes[0].address);
     let probe = api.create_topic("probe").await;
-    eventually("a report", SAMPLED, async || {
+    eventually("a report", SOON, async || {
         other.publish_texts(&probe, &["a"]).await;
         total(&client, PUBLISHED, "resource.labels.topic_id=probe").await > 0.0
     })
@@ -169,7 +168,7 @@ async fn back_to_back_intervals_count_each_message_once(backend: Backend) {
     // No point changes while the nodes wait for the end of the minute.
     let mut seen = BTreeMap::new();
     for client in [&first, &second] {
-        eventually("the minute of the publish", 3 * SAMPLED, async || {
+        eventually("the minute of the publish", SOON, async || {
             let points = points(client, SystemTime::now(), 600).await;
             for point in &points {
                 let end = time(&point["interval"]["endTime"]);
@@ -198,9 +197,9 @@ async fn the_last_traffic_of_a_stopped_node_is_counted(backend: Backend) {
 
     other.publish_texts(&other.topic("orders"), &["a", "b", "c"]).await;
     fixture.nodes[1].terminate();
-    fixture.nodes[1].wait(SAMPLED).unwrap();
+    fixture.nodes[1].wait(SOON).unwrap();
 
-    eventually("the count", SAMPLED, async || total(&client, PUBLISHED, "resource.labels.topic_id=orders").await == 3.0).await;
+    eventually("the count", SOON, async || total(&client, PUBLISHED, "resource.labels.topic_id=orders").await == 3.0).await;
     assert_eq!(client.values(request(BACKLOG, "")).await[0][0], 3.0);
 }
 
@@ -213,7 +212,7 @@ async fn the_backlogs_are_read_again_after_a_node_has_failed(backend: Backend) {
     fixture.nodes[1].kill();
 
     let total = async || client.values(request(BACKLOG, "")).await.iter().map(|series| series[0]).sum::<f64>();
-    eventually("every backlog", SAMPLED, async || total().await == 50.0).await;
+    eventually("every backlog", SOON, async || total().await == 50.0).await;
 }
 
 async fn an_unreachable_broker_is_an_error_and_not_an_empty_backlog(backend: Backend) {
@@ -222,11 +221,11 @@ async fn an_unreachable_broker_is_an_error_and_not_an_empty_backlog(backend: Bac
     create_backlogs(&api).await;
     let client = Monitoring::like(&api, api.address());
     let backlog = || request(BACKLOG, "resource.labels.subscription_id=audit");
-    eventually("a sample", SAMPLED, async || client.values(backlog()).await[0][0] == 6.0).await;
+    eventually("a sample", SOON, async || client.values(backlog()).await[0][0] == 6.0).await;
 
     drop(fixture.redis.take());
 
-    eventually("the error", SAMPLED, async || match client.list(backlog()).await {
+    eventually("the error", SOON, async || match client.list(backlog()).await {
         Ok(response) => {
             assert_eq!(values(&response)[0][0], 6.0);
             false
@@ -269,7 +268,7 @@ async fn time_before_the_first_sample_is_neither_empty_nor_part_of_a_rate(backen
 
         // Both queries end at the same sample.
         let counted = async || client.list(aggregated(PUBLISHED, "ALIGN_DELTA", "REDUCE_NONE")).await.unwrap();
-        eventually("the count", SAMPLED, async || values(&counted().await) == [[6.0]]).await;
+        eventually("the count", SOON, async || values(&counted().await) == [[6.0]]).await;
         let observed = counted().await["timeSeries"][0]["points"][0]["interval"].clone();
         let rate = with(aggregated(PUBLISHED, "ALIGN_RATE", "REDUCE_NONE"), json!({"interval": observed}));
 

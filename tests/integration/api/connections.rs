@@ -157,7 +157,7 @@ async fn a_burst_of_tiny_frames_leaves_the_connection_alive(backend: Backend) {
     let mut answer = within(SOON, "the answer's head", sender.send_request(request)).await.unwrap().into_body();
     api.publish_texts(&topic, &["after the burst"]).await;
     let mut seen = Vec::new();
-    within(SOON * 2, "the message", async {
+    within(SOON, "the message", async {
         while !seen.windows(15).any(|w| w == b"after the burst") {
             let frame = answer.frame().await.expect("an open stream").expect("a connection that lives");
             seen.extend_from_slice(frame.data_ref().expect("no end of the stream"));

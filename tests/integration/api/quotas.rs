@@ -179,8 +179,7 @@ async fn stored_bytes_include_what_is_kept_for_seeks(backend: Backend) {
             api.take(&subscription).await;
         }
 
-        eventually(holder, 2 * SOON, async || api.call(probe.clone()).await.is_err_and(|e| e.code == Code::ResourceExhausted))
-            .await;
+        eventually(holder, SOON, async || api.call(probe.clone()).await.is_err_and(|e| e.code == Code::ResourceExhausted)).await;
         api.publish_texts(&unsubscribed, &["stored nowhere"]).await;
 
         match holder {
@@ -188,7 +187,7 @@ async fn stored_bytes_include_what_is_kept_for_seeks(backend: Backend) {
             "subscription" => api.delete_subscription(&subscription).await,
             _ => api.ok(DeleteSnapshotRequest { snapshot }).await,
         }
-        eventually("there is space", 2 * SOON, async || api.call(probe.clone()).await.is_ok()).await;
+        eventually("there is space", SOON, async || api.call(probe.clone()).await.is_ok()).await;
     };
 
     tokio::join!(check(Transport::Grpc, "topic"), check(Transport::Rest, "subscription"), check(Transport::Grpc, "snapshot"));
@@ -205,7 +204,7 @@ async fn dead_letters_stay_in_their_source_while_their_destination_is_full(backe
     for node in 0..fixture.nodes.len() {
         // The request is invalid, so it stores nothing, but quotas are checked first.
         let api = fixture.api_of_node(node, &other).await;
-        eventually("the limit", 2 * SOON, async || api.fails(publish_request(&dead, [])).await == Code::ResourceExhausted).await;
+        eventually("the limit", SOON, async || api.fails(publish_request(&dead, [])).await == Code::ResourceExhausted).await;
     }
 
     source.publish_texts(&topic, &["poison"]).await;
@@ -239,7 +238,7 @@ async fn a_full_project_forwards_its_own_dead_letters(backend: Backend) {
     api.publish_texts(&topic, &[&poison]).await;
     for node in 0..fixture.nodes.len() {
         let api = fixture.api_of_node(node, &api).await;
-        eventually("the limit", 2 * SOON, async || api.fails(publish_request(&dead, [])).await == Code::ResourceExhausted).await;
+        eventually("the limit", SOON, async || api.fails(publish_request(&dead, [])).await == Code::ResourceExhausted).await;
     }
 
     for _ in 0..5 {

@@ -169,7 +169,7 @@ fn gzip(text: &str) -> Vec<u8> {
 /// Sends raw bytes and answers what comes back until the peer closes.
 fn raw(address: std::net::SocketAddr, parts: &[&[u8]]) -> String {
     let mut socket = std::net::TcpStream::connect(address).unwrap();
-    socket.set_read_timeout(Some(std::time::Duration::from_secs(15))).unwrap();
+    socket.set_read_timeout(Some(crate::fixture::wait::SOON)).unwrap();
     for part in parts {
         socket.write_all(part).unwrap();
     }

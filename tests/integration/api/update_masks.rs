@@ -58,7 +58,7 @@ async fn an_empty_mask_changes_nothing(backend: Backend) {
             let body = Some(Snapshot { labels: labels(&[("a", "b")]), ..snapshot.clone() });
             assert_eq!(api.fails(UpdateSnapshotRequest { snapshot: body, update_mask }).await, Code::InvalidArgument);
         }
-        assert_eq!(api.get_subscription(&subscription).await.unwrap().ack_deadline_seconds, 10);
+        assert_eq!(api.get_subscription(&subscription).await.unwrap().ack_deadline_seconds, 600);
         assert!(api.get_topic(&topic).await.unwrap().labels.is_empty());
     }
 }

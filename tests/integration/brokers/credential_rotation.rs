@@ -125,12 +125,12 @@ impl Installation {
         self.broker.accept_only(user, password);
 
         let publishes = async || self.api.call(publish_request(&self.topic, [message("m")])).await.is_ok();
-        eventually("a publish on a new connection", 4 * SOON, publishes).await;
+        eventually("a publish on a new connection", SOON, publishes).await;
 
         // Publishes can succeed without a Sentinel.
         if let Broker::Redis { servers, .. } = &self.broker {
             let has_user = |server: &Redis| server.command(&["CLIENT", "LIST"]).unwrap().contains(&format!("user={user}"));
-            eventually("a login on every server", 4 * SOON, async || servers.iter().all(has_user)).await;
+            eventually("a login on every server", SOON, async || servers.iter().all(has_user)).await;
         }
         assert!(!self.log().contains("hunter"), "{}", self.log());
     }

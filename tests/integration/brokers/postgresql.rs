@@ -39,8 +39,6 @@ tests_on! { [postgres Postgres]
     an_unreachable_database_makes_the_node_unavailable_until_it_returns
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
-
 fn database(fixture: &Fixture) -> &Postgres {
     fixture.postgres.as_ref().unwrap()
 }
@@ -158,7 +156,7 @@ async fn invalid_arguments_fail_the_callers_statement(backend: Backend) {
 }
 
 async fn wait_for_sql(fixture: &Fixture, sql: &str, expected: &str) {
-    eventually(sql, PATIENCE, async || database(fixture).sql(sql) == expected).await;
+    eventually(sql, SOON, async || database(fixture).sql(sql) == expected).await;
 }
 
 async fn topic_with_transform(api: &Api, id: &str, code: &str) -> String {
@@ -180,7 +178,7 @@ async fn a_chunk_that_is_lost_between_read_and_write_hides_no_later_message(back
         .unwrap();
     tokio::join!(api.pull_now(&subscription, 1), async {
         let waits = async || !client.query("SELECT FROM pg_locks WHERE NOT granted", &[]).await.unwrap().is_empty();
-        eventually("the write waits", PATIENCE, waits).await;
+        eventually("the write waits", SOON, waits).await;
         client.batch_execute("DELETE FROM landline.chunks; COMMIT").await.unwrap();
     });
     api.publish_texts(&topic, &["confirmed"]).await;
@@ -202,7 +200,7 @@ async fn rows_are_published_and_rejected_after_the_outbox_sequence_restarts(back
         api.ack(&subscription, &received).await;
         wait_for_sql(&fixture, "SELECT count(*) FROM landline.rejected", &round.to_string()).await;
         if round == 1 {
-            eventually("the floor rises", PATIENCE, async || {
+            eventually("the floor rises", SOON, async || {
                 // An idle node does its maintenance less often.
                 api.assert_drained(&topic, &subscription).await;
                 tokio::time::sleep(Duration::from_millis(500)).await;
@@ -251,7 +249,7 @@ async fn text_that_has_no_utf8_form_affects_only_its_row(_: Backend) {
         client.batch_execute(&rows).await.unwrap();
         assert_eq!(api.take(&subscription).await.text(), "fine");
         let reasons = async || client.query("SELECT reason FROM landline.rejected ORDER BY id", &[]).await.unwrap();
-        eventually("four rows are rejected", PATIENCE, async || reasons().await.len() == 4).await;
+        eventually("four rows are rejected", SOON, async || reasons().await.len() == 4).await;
         for (row, part) in reasons().await.iter().zip(["UTF-8", "UTF-8", "UTF-8", "no "]) {
             assert!(row.get::<_, &str>(0).contains(part), "{encoding}: {}", row.get::<_, &str>(0));
         }
@@ -291,7 +289,7 @@ async fn a_dead_letter_is_forwarded_at_the_size_limit(_: Backend) {
         api.nack(&subscription, &api.pull(&subscription, 1).await).await;
     }
     // A measurement that overlaps the large publish counts it twice, until the next one up to ten seconds later.
-    eventually("the dead letter", Duration::from_secs(90), async || texts(&api.pull_now(&dead, 1).await) == ["poison"]).await;
+    eventually("the dead letter", SOON, async || texts(&api.pull_now(&dead, 1).await) == ["poison"]).await;
 }
 
 async fn wait_for_status(fixture: &Fixture, status: ServingStatus) {

@@ -42,7 +42,7 @@ async fn filled(fixture: &Fixture, api: &Api) -> (String, u64) {
 }
 
 async fn given_back(fixture: &Fixture, before: u64) {
-    eventually("the memory comes back", SOON * 2, async || used(fixture) < before + LEFT_BYTES).await;
+    eventually("the memory comes back", SOON, async || used(fixture) < before + LEFT_BYTES).await;
 }
 
 /// Once the whole backlog is pulled and acked, `used_memory` in Redis returns to within 3 MB of its starting value.

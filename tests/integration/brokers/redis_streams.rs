@@ -20,6 +20,7 @@ use crate::{
         redis::Redis,
         replicated::{Failover, Replicated},
         rest,
+        wait::SOON,
     },
     for_redis, tests_on,
 };
@@ -31,8 +32,6 @@ tests_on! { [redis_cluster RedisCluster, two_nodes TwoNodes]
 }
 for_redis!(newer_messages_wait_for_those_that_another_consumer_holds, a_full_redis_can_be_drained_through_a_stream);
 
-/// Covers the expiry of a lock and a lease, and a Sentinel's failover, on a busy machine.
-const DEADLINE: Duration = Duration::from_secs(120);
 const INPUT: &str = "gcp.in.test-project-0/orders";
 const OUTPUT: &str = "gcp.sub.test-project-0/billing";
 const REJECTS: &str = "gcp.rejects.test-project-0/orders";
@@ -86,13 +85,13 @@ async fn produce(fixture: &Fixture, range: Range<usize>) {
     }
     pipeline.cmd("WAIT").arg(replicas).arg(5000);
     let attempt = || pipeline.query::<(u32,)>(&mut connect(fixture, INPUT)?);
-    eventually("the entries are stored", DEADLINE, async || attempt().is_ok_and(|(have,)| have == replicas)).await;
+    eventually("the entries are stored", SOON, async || attempt().is_ok_and(|(have,)| have == replicas)).await;
 }
 
 /// Waits for the last number, and checks that the first occurrences are complete and in order.
 async fn assert_in_order(fixture: &Fixture, count: usize) {
     let last = (count - 1).to_string();
-    eventually("the last entry", DEADLINE, async || {
+    eventually("the last entry", SOON, async || {
         tokio::time::sleep(Duration::from_millis(300)).await;
         run::<usize>(fixture, &format!("XLEN {OUTPUT}")) >= count && output(fixture).contains(&last)
     })
@@ -104,7 +103,7 @@ async fn assert_in_order(fixture: &Fixture, count: usize) {
 
 /// Waits for the sum of a metric over all nodes.
 async fn wait_for_metric(fixture: &Fixture, name: &str, condition: impl Fn(f64) -> bool) {
-    eventually(name, DEADLINE, async || {
+    eventually(name, SOON, async || {
         let mut sum = 0.0;
         for admin in &fixture.admins {
             let page = rest::get(admin.parse().unwrap(), "/metrics").await.body;
@@ -142,9 +141,9 @@ async fn delivery_pauses_at_the_limit_until_every_group_has_acked(backend: Backe
     assert_eq!(findings[0]["evidence"][2], format!("The group \"slow\" has read up to {} and has 3 pending.", first[2].0));
     ack("slow", 2);
     ack("slow", 0);
-    eventually("a pending entry stops the trimming", DEADLINE, async || output(&fixture) == numbers(1..5)).await;
+    eventually("a pending entry stops the trimming", SOON, async || output(&fixture) == numbers(1..5)).await;
     ack("slow", 1);
-    eventually("an unread entry stops the trimming", DEADLINE, async || output(&fixture) == numbers(3..7)).await;
+    eventually("an unread entry stops the trimming", SOON, async || output(&fixture) == numbers(3..7)).await;
     for counter in ["redis_stream_appended", "sent_messages", "ack_messages"] {
         wait_for_metric(&fixture, &format!("subscription_{counter}_total"), |sum| sum == 7.0).await;
     }
@@ -191,7 +190,7 @@ async fn valid_entries_are_published_and_invalid_ones_rejected(backend: Backend)
         assert!(fields["reason"].contains(reason), "{fields:?}");
     }
     assert_eq!(rejects[0].1["body"], "text");
-    eventually("the input is empty", DEADLINE, async || entries(&fixture, INPUT).is_empty()).await;
+    eventually("the input is empty", SOON, async || entries(&fixture, INPUT).is_empty()).await;
     add("data third");
     assert_eq!(api.take(&subscription).await.text(), "third!");
 }
@@ -204,7 +203,7 @@ async fn newer_messages_wait_for_those_that_another_consumer_holds(backend: Back
         api.publish(&topic, (0..900).map(|number| message(number.to_string()).key(&(number % 450).to_string()))).await;
         let held = api.pull(&subscription, 400).await;
         api.update_subscription(&subscription, &["labels"], |s| s.labels = label()).await.unwrap();
-        eventually("the bridge is active", DEADLINE, async || run(&fixture, &format!("EXISTS gcp.lock.{{{OUTPUT}}}"))).await;
+        eventually("the bridge is active", SOON, async || run(&fixture, &format!("EXISTS gcp.lock.{{{OUTPUT}}}"))).await;
         for part in held.chunks(100).rev() {
             api.nack(&subscription, part).await;
         }
@@ -220,7 +219,7 @@ async fn a_full_redis_can_be_drained_through_a_stream(backend: Backend) {
     assert_in_order(&fixture, 2).await;
     run::<()>(&fixture, "CONFIG SET maxmemory 1");
     run::<()>(&fixture, &format!("XREADGROUP GROUP group worker NOACK STREAMS {OUTPUT} >"));
-    eventually("the rest of the backlog", DEADLINE, async || output(&fixture) == numbers(2..4)).await;
+    eventually("the rest of the backlog", SOON, async || output(&fixture) == numbers(2..4)).await;
 }
 
 /// Entries pass through both directions of the bridge.
@@ -231,7 +230,7 @@ async fn round_trip(backend: Backend) -> Fixture {
         Subscription { name: api.subscription("billing"), topic: topic.name.clone(), labels: label(), ..Default::default() };
     // A Sentinel on a busy machine can fail over at any time.
     let exists = |code| matches!(code, Code::Ok | Code::AlreadyExists);
-    eventually("the resources exist", DEADLINE, async || {
+    eventually("the resources exist", SOON, async || {
         exists(crate::fixture::code(&api.call(topic.clone()).await))
             && exists(crate::fixture::code(&api.call(subscription.clone()).await))
     })
@@ -246,7 +245,7 @@ async fn order_survives_node_kills(backend: Backend) {
         let length = |fixture: &Fixture| run::<usize>(fixture, &format!("XLEN {OUTPUT}"));
         let before = length(&fixture);
         produce(&fixture, round * ROUND..(round + 1) * ROUND).await;
-        eventually("entries are moving", DEADLINE, async || length(&fixture) > before).await;
+        eventually("entries are moving", SOON, async || length(&fixture) > before).await;
         let victim = round % fixture.nodes.len();
         fixture.nodes[victim].kill();
         if fixture.nodes.len() > 1 {
@@ -276,21 +275,21 @@ async fn an_entry_is_deleted_only_after_the_replica_has_its_copy() {
     run::<()>(&fixture, "CONFIG SET repl-diskless-sync-delay 0 repl-timeout 600");
     let port = fixture.redis.as_ref().unwrap().port.to_string();
     let replica = Redis::start_with(fixture.folder.path(), &["--replicaof", "127.0.0.1", &port]);
-    eventually("replication", DEADLINE, async || run::<String>(&fixture, "INFO replication").contains("state=online")).await;
+    eventually("replication", SOON, async || run::<String>(&fixture, "INFO replication").contains("state=online")).await;
     // A node that starts now knows the replica from its first request.
     fixture.nodes[0].terminate();
-    assert!(fixture.nodes[0].wait(DEADLINE).unwrap().success());
+    assert!(fixture.nodes[0].wait(SOON).unwrap().success());
     assert!(!run::<bool>(&fixture, &format!("EXISTS gcp.lock.{{{INPUT}}}")), "a stopping node hands over its streams");
     fixture.nodes[0].restart();
-    eventually("the bridge is active", DEADLINE, async || run(&fixture, &format!("EXISTS gcp.lock.{{{INPUT}}}"))).await;
+    eventually("the bridge is active", SOON, async || run(&fixture, &format!("EXISTS gcp.lock.{{{INPUT}}}"))).await;
 
     replica.pause();
     run::<()>(&fixture, &format!("XADD {INPUT} * invalid entry"));
     let has_failed = |line: &str| line.contains("topics/orders") && line.contains("replicas have the write");
-    eventually("the transfer fails", DEADLINE, async || fixture.nodes[0].log_tail().lines().any(has_failed)).await;
+    eventually("the transfer fails", SOON, async || fixture.nodes[0].log_tail().lines().any(has_failed)).await;
     assert_eq!(entries(&fixture, INPUT).len(), 1);
     replica.resume();
-    eventually("the input is empty", DEADLINE, async || entries(&fixture, INPUT).is_empty()).await;
+    eventually("the input is empty", SOON, async || entries(&fixture, INPUT).is_empty()).await;
     assert!(replica.command(&["XRANGE", REJECTS, "-", "+"]).unwrap().contains("invalid"));
 }
 

@@ -30,10 +30,14 @@ for_two_nodes!(
     a_nack_through_another_node_redelivers_and_keeps_the_order,
     a_key_stays_with_one_node_at_a_time,
     changes_on_one_node_are_seen_on_the_other,
-    a_changed_topic_is_in_force_on_the_other_node_at_once,
-    a_changed_subscription_is_in_force_on_the_other_node_at_once,
     the_inflight_cap_holds_over_all_nodes,
     a_dead_node_blocks_nobody,
+);
+for_two_nodes!(
+    #[before_commit(TwoNodes)]
+    #[in_checks(PostgresTwoNodes)]
+    a_changed_topic_is_in_force_on_the_other_node_at_once,
+    a_changed_subscription_is_in_force_on_the_other_node_at_once,
     the_dead_letters_of_a_dead_node_are_forwarded,
     clocks_that_differ_make_no_difference,
     the_pushes_of_a_dead_node_are_taken_over,
@@ -102,7 +106,7 @@ async fn a_nack_through_another_node_redelivers_and_keeps_the_order(backend: Bac
 /// While an ordering key has outstanding messages on one node, a stream on another gets none of that key; after the first stream
 /// disconnects, it gets them all in order.
 async fn a_key_stays_with_one_node_at_a_time(backend: Backend) {
-    let fixture = Fixture::start(backend).await;
+    let fixture = Fixture::start_held(backend, &[]).await;
     let api = fixture.api().await;
     let (topic, subscription) = api.pair_with(|s| s.enable_message_ordering = true).await;
     let (here, there) = both(&fixture, &api).await;
@@ -117,8 +121,9 @@ async fn a_key_stays_with_one_node_at_a_time(backend: Backend) {
     assert_eq!(held.text(), "m1");
     // The first node's client goes away; its leases end and the key moves over, in order.
     drop(first);
+    fixture.wait_out(10, async || second.delivers().await).await;
     for expected in ["m1", "m2", "m3"] {
-        let received = second.message_within(Duration::from_secs(20)).await;
+        let received = second.message().await;
         assert_eq!(received.text(), expected);
         second.ack(&received);
     }
@@ -225,27 +230,26 @@ async fn the_inflight_cap_holds_over_all_nodes(backend: Backend) {
 
 /// What a killed node had leased comes back on time through the other, with its attempt counted.
 async fn a_dead_node_blocks_nobody(backend: Backend) {
-    let mut fixture = Fixture::start(backend).await;
+    let mut fixture = Fixture::start_held(backend, &[]).await;
     let api = fixture.api().await;
     let dead = api.create_topic("dead").await;
     let policy = DeadLetterPolicy { dead_letter_topic: dead, max_delivery_attempts: 5 };
     let (topic, subscription) = api.pair_with(|s| s.dead_letter_policy = Some(policy)).await;
     let (here, there) = both(&fixture, &api).await;
     let mut stream = here.stream_with(&subscription, |r| r.max_outstanding_messages = 10).await;
-    let since = Instant::now();
     api.publish(&topic, (0..10).map(|n| message(n.to_string()))).await;
     let leased = stream.messages(10).await;
     fixture.nodes[0].kill();
     there.publish_texts(&topic, &["fresh"]).await;
-    let mut other = there.stream(&subscription).await;
+    let mut other = there.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
     assert_eq!(other.message().await.text(), "fresh");
+    fixture.wait_out(10, async || other.delivers().await).await;
     let mut back = BTreeSet::new();
     while back.len() < 10 {
-        let received = other.message_within(Duration::from_secs(20)).await;
+        let received = other.message().await;
         assert_eq!(received.delivery_attempt, 2, "{}", received.text());
         back.insert(received.id().to_owned());
     }
-    assert_not_before(since, 9.5, "the leases of the dead node");
     assert_eq!(back, leased.iter().map(|r| r.id().to_owned()).collect());
 }
 
@@ -266,9 +270,9 @@ async fn the_dead_letters_of_a_dead_node_are_forwarded(backend: Backend) {
     for _ in 0..4 {
         here.nack(&subscription, &here.pull(&subscription, 1).await).await;
     }
-    here.pull(&subscription, 1).await;
+    here.extend(&subscription, &here.pull(&subscription, 1).await, 10).await;
     fixture.nodes[0].kill();
-    assert_eq!(stream.message_within(Duration::from_secs(90)).await.text(), "poison");
+    assert_eq!(stream.message().await.text(), "poison");
 }
 
 /// Publish times and ack deadlines use the store's clock, so they stay correct on nodes that are 30 s fast or slow.
@@ -299,12 +303,12 @@ async fn clocks_that_differ_make_no_difference(backend: Backend) {
     }
     let expires_on_time = async |id: &str, giver: &Api, taker: &Api| {
         let topic = right.create_topic(id).await;
-        let subscription = right.create_subscription(id, &topic).await;
+        let subscription = right.create_subscription_with(id, &topic, |s| s.ack_deadline_seconds = 10).await;
         right.publish(&topic, [message("leased")]).await;
         let since = Instant::now();
         giver.pull(&subscription, 1).await;
         let mut again = Vec::new();
-        eventually("the lease runs out", Duration::from_secs(20), async || {
+        eventually("the lease runs out", SOON, async || {
             again = taker.pull_now(&subscription, 1).await;
             !again.is_empty()
         })
@@ -324,7 +328,8 @@ async fn clocks_that_differ_make_no_difference(backend: Backend) {
 /// Each push subscription belongs to one node, and to another one when that dies.
 async fn the_pushes_of_a_dead_node_are_taken_over(backend: Backend) {
     let mut fixture = Fixture::start(backend).await;
-    let api = fixture.api().await;
+    let mut api = fixture.api().await;
+    api.ack_deadline_seconds = None;
     let (_, there) = both(&fixture, &api).await;
     let sink = Sink::start().await;
     let topic = api.create_topic("topic").await;
@@ -342,7 +347,7 @@ async fn the_pushes_of_a_dead_node_are_taken_over(backend: Backend) {
     there.publish_texts(&topic, &["after"]).await;
     while !endpoints.is_empty() {
         // What the dead node may have pushed without an acknowledgement comes again.
-        let pushed = sink.next_within(Duration::from_secs(30)).await;
+        let pushed = sink.next().await;
         if pushed.text() == "after" {
             endpoints.remove(&pushed.target);
         }

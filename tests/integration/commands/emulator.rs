@@ -457,10 +457,10 @@ async fn push_follows_the_clock_but_its_tokens_do_not() {
     sink.answer_all(500);
     emulator.advance("1d").await;
     api.publish_texts(&topic, &["one"]).await;
-    let pushed = sink.next_within(4 * SOON).await;
+    let pushed = sink.next().await;
     let claims = BASE64_URL_SAFE_NO_PAD.decode(pushed.header("authorization").unwrap().split('.').nth(1).unwrap()).unwrap();
     assert!(serde_json::from_slice::<Value>(&claims).unwrap()["iat"].as_i64().unwrap() <= timestamp(1).seconds);
-    eventually("retries without the push backoff", 2 * SOON, async || {
+    eventually("retries without the push backoff", SOON, async || {
         emulator.advance("10m").await;
         sink.count() >= 15
     })

@@ -26,10 +26,10 @@ use crate::{
 };
 
 for_durable_backends!(
-    a_crash_keeps_everything,
-    ids_are_unique_across_restarts,
-    what_old_consumers_hold_is_not_the_new_ones_after_a_restart,
+    #[before_commit(Embedded, Redis, Postgres)]
+    a_crash_keeps_everything
 );
+for_durable_backends!(ids_are_unique_across_restarts, what_old_consumers_hold_is_not_the_new_ones_after_a_restart,);
 for_one_backend!(
     a_wrong_setting_stops_the_start_with_one_line,
     a_file_that_can_not_be_used_is_told_by_its_setting,

@@ -43,8 +43,10 @@ impl Stragglers {
     /// Every straggler is delivered unchanged.
     pub async fn finish(mut self, api: &Api) {
         eventually("the stragglers are delivered", DEADLINE, async || {
-            for received in pull_some(api, &self.subscription).await {
-                self.confirmed.remove(received.text());
+            while let batch @ [_, ..] = pull_some(api, &self.subscription).await.as_slice() {
+                for received in batch {
+                    self.confirmed.remove(received.text());
+                }
             }
             self.confirmed.is_empty()
         })

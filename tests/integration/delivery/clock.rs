@@ -14,8 +14,10 @@ use tonic::Code;
 
 use crate::{
     fixture::{
-        Api, Backend, Failure, Fixture, Received, eventually, message, message::Build, seconds, timestamp,
-        wait::assert_not_before,
+        Api, Backend, Failure, Fixture, Received, eventually, message,
+        message::Build,
+        seconds, timestamp,
+        wait::{SOON, assert_not_before},
     },
     for_one_backend, tests_on,
 };
@@ -34,8 +36,6 @@ tests_on! { [redis Redis, postgres Postgres]
 
 const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;
-/// The server looks for what has expired some seconds after its start.
-const UPKEEP: Duration = Duration::from_secs(30);
 
 /// A server with a clock of its own.
 struct Aging {
@@ -92,7 +92,7 @@ async fn snapshot(api: &Api, id: &str, subscription: &str) -> Result<Snapshot, F
 async fn a_clock_that_is_set_back_neither_lengthens_leases_nor_turns_time_around(backend: Backend) {
     let server = Aging::start(backend);
     let api = server.fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.enable_message_ordering = true).await;
+    let (topic, subscription) = api.pair_with(|s| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 10)).await;
     api.publish(&topic, [message("m1").key("k")]).await;
     let since = Instant::now();
     let first = api.pull(&subscription, 1).await.remove(0);
@@ -127,7 +127,7 @@ async fn steps_of_a_nodes_clock_end_no_lease_and_delete_nothing(backend: Backend
     let mut received = api.pull(&subscription, 10).await;
     server.fixture.crash_and_restart();
     let api = server.fixture.api_of_node(0, &api).await;
-    eventually("the node is ready", UPKEEP, async || api.get_topic(&topic).await.is_ok()).await;
+    eventually("the node is ready", SOON, async || api.get_topic(&topic).await.is_ok()).await;
     // The steps span the node's first cleanup.
     for step in 1..=40 {
         server.now_is(if step % 10 == 0 { -40 * DAY } else { step * 40 * DAY });
@@ -183,7 +183,7 @@ async fn a_snapshot_lives_as_long_as_its_oldest_message(backend: Backend) {
     server.now_is(7 * DAY + 120);
     for name in ["fresh", "older"] {
         let request = GetSnapshotRequest { snapshot: api.snapshot(name) };
-        eventually("an expired snapshot vanishes", UPKEEP, async || {
+        eventually("an expired snapshot vanishes", SOON, async || {
             api.call(request.clone()).await.is_err_and(|failure| failure.code == Code::NotFound)
         })
         .await;
@@ -210,7 +210,7 @@ async fn an_idle_subscription_expires_and_a_used_one_does_not(backend: Backend) 
     api.pull(pulled, 1).await;
     server.now_is(25 * HOUR);
     server.fixture.crash_and_restart();
-    eventually("the idle subscriptions are gone", UPKEEP, async || {
+    eventually("the idle subscriptions are gone", SOON, async || {
         // Asking for a subscription itself would be a use of it.
         let listed = api.ok(ListSubscriptionsRequest { project: api.parent(), ..Default::default() }).await;
         listed.subscriptions.iter().all(|subscription| ![idle, detached].contains(&&subscription.name))

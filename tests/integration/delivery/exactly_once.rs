@@ -50,7 +50,7 @@ fn once(s: &mut Subscription) {
 }
 
 async fn the_default_ack_deadline_is_a_minute(backend: Backend) {
-    let fixture = Fixture::start(backend).await;
+    let fixture = Fixture::start_held(backend, &[]).await;
     let api = fixture.api().await;
     let topic = api.create_topic("orders").await;
     let deadline = async |name: &str| api.get_subscription(name).await.unwrap().ack_deadline_seconds;
@@ -81,7 +81,7 @@ fn failures(failure: &Failure) -> BTreeMap<String, String> {
 /// Acking or modifying a nacked or expired ack ID returns FAILED_PRECONDITION and lists the ID as a permanent failure; repeating
 /// a successful ack is OK.
 async fn a_failed_ack_names_its_ids(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+    let fixture = Fixture::start_held(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     for api in fixture.apis().await {
         let (topic, subscription) = api.pair_with(once).await;
         api.publish_texts(&topic, &["m1"]).await;
@@ -90,6 +90,7 @@ async fn a_failed_ack_names_its_ids(backend: Backend) {
         api.nack(&subscription, [&nacked]).await;
         let expired = api.pull(&subscription, 1).await.remove(0);
         api.extend(&subscription, [&expired], 1).await;
+        fixture.advance(Duration::from_secs(2)).await;
         let good = api.pull(&subscription, 1).await.remove(0);
         for stale in [&nacked, &expired] {
             let expected = BTreeMap::from([(stale.ack_id.clone(), PERMANENT.to_owned())]);
@@ -296,7 +297,7 @@ async fn nothing_is_delivered_twice_while_leased(backend: Backend) {
         }
     };
     let all = futures::future::join_all((0..6).map(consumer));
-    crate::fixture::within(Duration::from_secs(60), "300 messages acked", all).await;
+    crate::fixture::within(SOON, "300 messages acked", all).await;
 }
 
 /// The details of a thousand failed ids exceed what HTTP/2 stacks take as headers by default.

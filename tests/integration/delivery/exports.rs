@@ -11,7 +11,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
-    time::Duration,
 };
 
 use landline::api::proto::pubsub::{PubsubMessage, Subscription};
@@ -26,6 +25,7 @@ use crate::{
         node::binary,
         postgres::Postgres,
         rest,
+        wait::SOON,
     },
     for_every_backend, for_one_backend,
 };
@@ -42,7 +42,6 @@ for_one_backend!(
     the_console_shows_and_edits_exports
 );
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 const PASSWORD: &str = "correct horse battery staple";
 const REASON: &str = "CloudPubSubDeadLetterSourceDeliveryErrorMessage";
 
@@ -139,7 +138,7 @@ impl Site {
     }
 
     async fn wait_for_state(&self, id: &str, state: &str) {
-        eventually(&format!("{id} is {state}"), TIMEOUT, async || {
+        eventually(&format!("{id} is {state}"), SOON, async || {
             let found = rest::get(self.api.address(), &format!("/v1/{}", self.api.subscription(id))).await.success();
             let config = found.get("bigqueryConfig").unwrap_or(&found["cloudStorageConfig"]);
             config["state"] == state && found["state"] == if state == "ACTIVE" { "ACTIVE" } else { "RESOURCE_ERROR" }
@@ -148,12 +147,12 @@ impl Site {
     }
 
     async fn wait_until_drained(&self, id: &str) {
-        eventually(&format!("{id} has no backlog"), TIMEOUT, async || self.diagnosis(id).await["backlog"]["messages"] == 0).await;
+        eventually(&format!("{id} has no backlog"), SOON, async || self.diagnosis(id).await["backlog"]["messages"] == 0).await;
     }
 
     /// Waits until the text files under a prefix hold these texts, and no others.
     async fn wait_for_lines(&self, prefix: &str, expected: &[&str]) {
-        eventually(&format!("{prefix} has {expected:?}"), TIMEOUT, async || {
+        eventually(&format!("{prefix} has {expected:?}"), SOON, async || {
             let text = String::from_utf8(files_in(&self.bucket().join(prefix)).concat()).unwrap();
             let mut lines: Vec<_> = text.lines().map(str::trim_end).collect();
             lines.sort_unstable();
@@ -216,7 +215,7 @@ async fn a_subscription_switches_between_delivery_types(backend: Backend) {
 
     // The open file's message is released.
     api.publish_texts(&topic, &["open"]).await;
-    eventually("the message is in an open file", TIMEOUT, async || site.diagnosis("billing").await["backlog"]["in_flight"] == 1)
+    eventually("the message is in an open file", SOON, async || site.diagnosis("billing").await["backlog"]["in_flight"] == 1)
         .await;
     assert!(api.update_subscription(&name, &["cloud_storage_config"], |_| {}).await.unwrap().cloud_storage_config.is_none());
     assert_eq!(api.take(&name).await.text(), "open");
@@ -276,7 +275,7 @@ async fn invalid_exports_are_rejected(backend: Backend) {
 
 async fn an_update_raises_the_ack_deadline_unless_it_sets_one(backend: Backend) {
     let site = Site::start(backend, None).await;
-    site.api.pair().await;
+    site.api.pair_with(|s| s.ack_deadline_seconds = 10).await;
     let export =
         |duration| json!({"cloudStorageConfig": {"bucket": "archive", "maxDuration": duration}, "ackDeadlineSeconds": 10});
 
@@ -297,7 +296,7 @@ async fn the_mapping_is_reloaded(backend: Backend) {
     site.create("export", &topic, json!({"cloudStorageConfig": small_files("a/")})).await.success();
     let original = fs::read(&file).unwrap();
     fs::write(&file, "buckets: [").unwrap();
-    eventually("the file is rejected", TIMEOUT, async || site.log().contains("keeping the previous one")).await;
+    eventually("the file is rejected", SOON, async || site.log().contains("keeping the previous one")).await;
     let check =
         Command::new(binary()).args(["check-config", "--set", &format!("EXPORTS_FILE={}", file.display())]).output().unwrap();
     assert!(
@@ -308,13 +307,13 @@ async fn the_mapping_is_reloaded(backend: Backend) {
 
     fs::write(&file, "buckets: {}").unwrap();
     let other = json!({"cloudStorageConfig": small_files("b/"), "filter": "attributes:none"});
-    eventually("the bucket is unmapped", TIMEOUT, async || site.create("other", &topic, other.clone()).await.status == 400).await;
+    eventually("the bucket is unmapped", SOON, async || site.create("other", &topic, other.clone()).await.status == 400).await;
     site.api.publish(&topic, [filling("second")]).await;
     site.wait_for_state("export", "PERMISSION_DENIED").await;
     let mut nested: Value = serde_json::from_slice(&original).unwrap();
     nested["buckets"]["inner"] = json!({"url": format!("file://{}/inner", site.bucket().display()), "projects": ["other"]});
     fs::write(&file, nested.to_string()).unwrap();
-    eventually("the overlap is reported", TIMEOUT, async || site.log().contains("lies inside the bucket")).await;
+    eventually("the overlap is reported", SOON, async || site.log().contains("lies inside the bucket")).await;
     site.wait_for_lines("a", &["first", "second"]).await;
     site.wait_for_state("export", "ACTIVE").await;
 }
@@ -327,7 +326,7 @@ async fn a_backup_keeps_exports(backend: Backend) {
     site.api.publish(&topic, [filling("saved")]).await;
     site.wait_for_state("export", "NOT_FOUND").await;
     site.fixture.nodes[0].terminate();
-    site.fixture.nodes[0].wait(TIMEOUT).unwrap();
+    site.fixture.nodes[0].wait(SOON).unwrap();
     let run = |arguments: &[&str]| {
         let broker = format!("--set=BROKER_URL=embedded:{}", site.fixture.data().display());
         let output = Command::new(binary()).args(arguments).arg(broker).current_dir(site.directory.path()).output().unwrap();
@@ -355,9 +354,8 @@ async fn the_console_shows_and_edits_exports(backend: Backend) {
     let form =
         [("project", api.project.as_str()), ("id", "export"), ("topic", "orders"), ("bucket", "archive"), ("max_bytes", "2000")];
     assert_eq!(submit("/subscriptions/new", &form).await.0, 200);
-    eventually("the list names the export", TIMEOUT, async || page("/subscriptions").await.contains("<td>Cloud Storage</td>"))
-        .await;
-    eventually("the worker is a consumer", TIMEOUT, async || page(&path).await.contains("Export worker")).await;
+    eventually("the list names the export", SOON, async || page("/subscriptions").await.contains("<td>Cloud Storage</td>")).await;
+    eventually("the worker is a consumer", SOON, async || page(&path).await.contains("Export worker")).await;
     assert_eq!(site.diagnosis("export").await["consumers"][0]["kind"], "export");
 
     let edit = format!("{path}/edit");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landline::api::proto::pubsub::ListTopicSubscriptionsRequest;
 
 use crate::{
-    fixture::{Api, Backend, Fixture, eventually, message, sized, within},
+    fixture::{Api, Backend, Fixture, eventually, message, sized, wait::SOON, within},
     for_every_backend,
 };
 
@@ -62,7 +62,7 @@ async fn acked_and_unwanted_messages_leave_nothing_behind(backend: Backend) {
     // What was published since, once unwanted and once consumed.
     let published = (2 * BATCHES * BATCH * MESSAGE_BYTES) as u64;
     let mut grown = 0;
-    eventually("memory comes back", Duration::from_secs(20), async || {
+    eventually("memory comes back", SOON, async || {
         grown = occupied(&fixture).saturating_sub(before);
         grown < published / 4
     })
@@ -102,5 +102,5 @@ async fn many_subscriptions_with_streams_are_served(backend: Backend) {
             stream.ack(&received);
         }
     });
-    within(Duration::from_secs(90), "a message for every subscription", futures::future::join_all(all)).await;
+    within(SOON, "a message for every subscription", futures::future::join_all(all)).await;
 }

@@ -9,7 +9,7 @@ use landline::api::proto::pubsub::{DeadLetterPolicy, RetryPolicy, SeekRequest, S
 
 use crate::{
     fixture::{
-        Backend, Fixture, message,
+        Backend, Fixture, Stream, message,
         message::{Build, texts},
         seconds, timestamp,
         wait::SOON,
@@ -114,13 +114,14 @@ async fn a_nacked_message_comes_before_its_successors(backend: Backend) {
 
 /// When the ack deadline of a key's first message expires, it and the later outstanding ones are redelivered in order.
 async fn an_expired_message_comes_before_its_successors(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+    let fixture = Fixture::start_held(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     let api = fixture.api().await;
     let (topic, subscription) = api.pair_with(ordered).await;
     let mut stream = api.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
     api.publish(&topic, ["m1", "m2", "m3"].map(|m| message(m).key("k"))).await;
     let first = stream.messages(3).await;
     api.extend(&subscription, &first[..1], 1).await;
+    fixture.wait_out(1, async || stream.delivers().await).await;
     for expected in ["m1", "m2", "m3"] {
         let received = stream.message().await;
         assert_eq!(received.text(), expected);
@@ -175,22 +176,25 @@ async fn a_redelivery_of_unacked_messages_omits_acknowledged_successors(backend:
 
 /// Each ack arrives when its message has expired and is outstanding again.
 async fn a_worker_that_is_always_late_finishes_its_key(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+    let fixture = Fixture::start_held(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     for api in fixture.apis().await {
         let (topic, subscription) = api.pair_with(|s| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 600)).await;
         api.publish(&topic, ["1", "2", "3"].map(|text| message(text).key("k"))).await;
 
         let first = api.pull(&subscription, 2).await;
         api.extend(&subscription, &first, 1).await;
+        fixture.advance(Duration::from_secs(2)).await;
         let second = api.pull(&subscription, 2).await;
         assert_eq!(texts(&second), ["1", "2"]);
 
         api.ack(&subscription, &first).await;
         api.extend(&subscription, &second, 1).await;
+        fixture.advance(Duration::from_secs(2)).await;
         assert_eq!(api.take(&subscription).await.text(), "3");
     }
 }
 
+/// The node renews the lease of a waiting ack on the real clock.
 async fn a_waiting_ack_outlasts_its_deadline_without_a_failure(backend: Backend) {
     let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     let api = fixture.api().await;
@@ -279,7 +283,7 @@ async fn a_backoff_holds_only_its_key(backend: Backend) {
 /// An ordering key stays on its stream while messages are outstanding; after a disconnect, another stream gets them only once
 /// their ack deadlines expire.
 async fn a_key_moves_to_another_stream_in_order(backend: Backend) {
-    let fixture = Fixture::start(backend).await;
+    let fixture = Fixture::start_held(backend, &[]).await;
     let api = fixture.api().await;
     let (topic, subscription) = api.pair_with(ordered).await;
     let mut first = api.stream(&subscription).await;
@@ -289,14 +293,13 @@ async fn a_key_moves_to_another_stream_in_order(backend: Backend) {
     // While m1 is out on the first stream the key stays there.
     api.publish(&topic, ["m2", "m3"].map(|m| message(m).key("k"))).await;
     assert_eq!(texts(&first.messages(2).await), ["m2", "m3"]);
-    let since = Instant::now();
     drop(first);
+    fixture.wait_out(10, async || second.delivers().await).await;
     for expected in ["m1", "m2", "m3"] {
-        let received = second.message_within(Duration::from_secs(20)).await;
+        let received = second.message().await;
         assert_eq!(received.text(), expected);
         second.ack(&received);
     }
-    assert!(since.elapsed() > Duration::from_secs(8), "the leases of the first stream were not kept");
     assert_ne!(out.ack_id, "");
 }
 
@@ -407,7 +410,7 @@ async fn each_key_arrives_in_order_under_load(backend: Backend) {
         let mut next = BTreeMap::<String, usize>::new();
         let (mut count, mut advanced) = (0, Instant::now());
         while next.values().sum::<usize>() < KEYS * EACH {
-            assert!(advanced.elapsed() < Duration::from_secs(60), "no key advances: {next:?}");
+            assert!(advanced.elapsed() < SOON, "no key advances: {next:?}");
             let waiting = streams.iter_mut().map(|s| Box::pin(s.message()));
             let (received, number, _) = futures::future::select_all(waiting).await;
             let expected = next.entry(received.message.ordering_key.clone()).or_default();
@@ -453,7 +456,7 @@ async fn order_survives_a_crash(backend: Backend) {
 /// session that had it is over, and with the message that was leased.
 async fn a_key_waits_for_what_a_dead_session_holds(backend: Backend) {
     // This leaves no time for a grace after the crash.
-    let mut fixture = Fixture::start_with(backend, &[("MAX_ACK_EXTENSION_SECONDS", "10")]).await;
+    let mut fixture = Fixture::start_held(backend, &[("MAX_ACK_EXTENSION_SECONDS", "10")]).await;
     let api = fixture.api().await;
     let (topic, subscription) = api.pair_with(ordered).await;
     let mut first = api.stream_with(&subscription, |r| r.max_outstanding_messages = 1).await;
@@ -465,8 +468,10 @@ async fn a_key_waits_for_what_a_dead_session_holds(backend: Backend) {
     for _ in 0..8 {
         streams.push(api.stream(&subscription).await);
     }
+    let any_delivers = async || futures::future::join_all(streams.iter_mut().map(Stream::delivers)).await.contains(&true);
+    fixture.wait_out(10, any_delivers).await;
     for expected in ["m1", "m2", "m3"] {
-        let next = streams.iter_mut().map(|s| Box::pin(s.message_within(Duration::from_secs(25))));
+        let next = streams.iter_mut().map(|s| Box::pin(s.message()));
         let (received, number, _) = futures::future::select_all(next).await;
         assert_eq!(received.text(), expected);
         streams[number].ack(&received);

@@ -65,7 +65,7 @@ async fn deadlines_have_a_range(backend: Backend) {
 /// With `CONNECTORS_GCP_MIN_ACK_EXTENSION_SECONDS` at 2, an ack deadline of 1 s gets INVALID_ARGUMENT, and one of 2 s is accepted
 /// and expires after 2 s.
 async fn a_lower_floor_allows_short_extensions(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "2")]).await;
+    let fixture = Fixture::start_held(backend, &[("MIN_ACK_EXTENSION_SECONDS", "2")]).await;
     for api in fixture.apis().await {
         let (topic, subscription) = api.pair().await;
         api.publish_texts(&topic, &["m1"]).await;
@@ -73,10 +73,9 @@ async fn a_lower_floor_allows_short_extensions(backend: Backend) {
         assert_eq!(api.fails(modify(&subscription, &received, 1)).await, Code::InvalidArgument);
         api.extend(&subscription, &received, 9).await;
         api.extend(&subscription, &received, 600).await;
-        let since = Instant::now();
         api.extend(&subscription, &received, 2).await;
+        fixture.wait_out(2, async || api.delivers(&subscription).await).await;
         assert_eq!(api.take(&subscription).await.text(), "m1");
-        assert_not_before(since, 1.95, "the redelivery after a 2 s extension");
     }
 }
 
@@ -207,7 +206,7 @@ async fn cancelled_pulls_swallow_nothing(backend: Backend) {
 /// Without a retry policy, a nacked message is redelivered promptly with a new ack ID; once acked, it is not redelivered when its
 /// ack deadline passes.
 async fn a_nacked_message_comes_again_and_an_acked_one_does_not(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+    let fixture = Fixture::start_held(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     for api in fixture.apis().await {
         let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
         api.publish_texts(&topic, &["m1"]).await;
@@ -218,24 +217,20 @@ async fn a_nacked_message_comes_again_and_an_acked_one_does_not(backend: Backend
         assert_ne!(first[0].ack_id, second[0].ack_id);
         api.extend(&subscription, &second, 1).await;
         api.ack(&subscription, &second).await;
-        assert_silent(&api, &subscription, Duration::from_millis(2500)).await;
+        fixture.advance(Duration::from_secs(601)).await;
+        api.assert_drained(&topic, &subscription).await;
     }
-}
-
-/// Nothing comes for a while, longer than the leases in the test last.
-async fn assert_silent(api: &Api, subscription: &str, time: Duration) {
-    let answer = tokio::time::timeout(time, api.pull(subscription, 1)).await;
-    assert!(answer.is_err(), "{:?}", answer.map(|r| r.iter().map(|r| r.text().to_owned()).collect::<Vec<_>>()));
 }
 
 /// Without exactly-once an old ack id still acknowledges, as long as nobody else has the message.
 async fn an_expired_lease_can_still_be_acked(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+    let fixture = Fixture::start_held(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     for api in fixture.apis().await {
         let (topic, subscription) = api.pair().await;
         api.publish_texts(&topic, &["m1"]).await;
         let first = api.pull(&subscription, 1).await;
         api.extend(&subscription, &first, 1).await;
+        fixture.advance(Duration::from_secs(2)).await;
         let second = api.pull(&subscription, 1).await;
         assert_eq!(first[0].id(), second[0].id());
         api.ack(&subscription, &first).await;

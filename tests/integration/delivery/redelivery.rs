@@ -31,9 +31,6 @@ for_durable_backends!(
     a_dead_letter_is_forwarded_across_a_crash
 );
 
-/// Longest time for which the connector holds a dead letter that it forwards, and a moment.
-const HOLD: Duration = Duration::from_secs(25);
-
 fn backoff(min: i64, max: i64) -> Option<RetryPolicy> {
     Some(RetryPolicy { minimum_backoff: Some(seconds(min)), maximum_backoff: Some(seconds(max)) })
 }
@@ -94,7 +91,7 @@ async fn a_backoff_grows_and_does_not_jam_others(backend: Backend) {
 /// Rule of the connector: CONNECTORS_GCP_NACK_BYPASSES_BACKOFF lets a nack skip the backoff, not an expiry.
 async fn a_nack_can_bypass_the_backoff(backend: Backend) {
     let settings = [("NACK_BYPASSES_BACKOFF", "true"), ("MIN_ACK_EXTENSION_SECONDS", "0")];
-    let fixture = Fixture::start_with(backend, &settings).await;
+    let fixture = Fixture::start_held(backend, &settings).await;
     let api = fixture.api().await;
     let (topic, subscription) = api.pair_with(|s| s.retry_policy = backoff(2, 2)).await;
     let nacked = api.create_subscription_with("nacked", &topic, |s| s.retry_policy = backoff(600, 600)).await;
@@ -102,10 +99,10 @@ async fn a_nack_can_bypass_the_backoff(backend: Backend) {
     api.nack(&nacked, &api.pull(&nacked, 1).await).await;
     assert_eq!(api.take(&nacked).await.text(), "m1");
     let received = api.pull(&subscription, 1).await;
-    let since = Instant::now();
     api.extend(&subscription, &received, 1).await;
+    fixture.wait_out(3, async || api.delivers(&subscription).await).await;
+    fixture.advance(Duration::from_secs(2)).await;
     api.pull(&subscription, 1).await;
-    assert_not_before(since, 2.9, "a lease of 1 s and a backoff of 2 s");
 }
 
 /// After 200 nacks in a row and a final ack, the node uses less than 10% of a CPU core while the stream is idle.
@@ -190,7 +187,7 @@ async fn the_last_attempt_is_followed_by_the_dead_letter_topic(backend: Backend)
 
 /// Three expired ack deadlines and two nacks add up to the five attempts that dead-letter a message.
 async fn an_expiry_counts_as_an_attempt(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+    let fixture = Fixture::start_held(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     let api = fixture.api().await;
     let [_, graveyard, topic, subscription] = with_graveyard(&api, |_| {}).await;
     api.publish_texts(&topic, &["m1"]).await;
@@ -201,6 +198,7 @@ async fn an_expiry_counts_as_an_attempt(backend: Backend) {
             api.nack(&subscription, &received).await;
         } else {
             api.extend(&subscription, &received, 1).await;
+            fixture.advance(Duration::from_secs(2)).await;
         }
     }
     let buried = api.take(&graveyard).await;
@@ -326,7 +324,7 @@ async fn a_dead_letter_is_forwarded_across_a_crash(backend: Backend) {
     api = fixture.api_of_node(0, &api).await;
     let mut got = std::collections::BTreeSet::new();
     // What the dead server was forwarding is held for it a while, where others may be at work as well.
-    eventually("all dead letters are forwarded", HOLD + SOON, async || {
+    eventually("all dead letters are forwarded", SOON, async || {
         let received = api.pull_once(&graveyard, 20).await;
         got.extend(texts(&received).into_iter().map(str::to_owned));
         if !received.is_empty() {

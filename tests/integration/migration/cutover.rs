@@ -1,6 +1,6 @@
 //! `landline cutover` without load, where the exact deliveries are known.
 
-use std::{fs, net::SocketAddr, time::Duration};
+use std::{fs, net::SocketAddr};
 
 use landline::api::proto::pubsub::{PublishRequest, SeekRequest, seek_request::Target};
 use prost::Message;
@@ -14,6 +14,7 @@ use crate::{
         ports, rest,
         sink::Sink,
         timestamp,
+        wait::SOON,
     },
     for_every_backend, for_one_backend,
 };
@@ -196,7 +197,7 @@ async fn an_export_moves_there_and_back_without_duplicates(backend: Backend) {
     for (flag, expected) in [("--reverse", [1, 0]), ("", [1, 1]), ("--reverse", [2, 1]), ("--backlog", [2, 2])] {
         migration.cut_over(&format!("files --one-way {flag}")).await;
         migration.old.publish(ORDERS, [message(json!({"text": "x".repeat(1000)}).to_string())]).await;
-        eventually(&format!("the buckets have {expected:?} files"), Duration::from_secs(60), async || counts() == expected).await;
+        eventually(&format!("the buckets have {expected:?} files"), SOON, async || counts() == expected).await;
     }
     let name = migration.old.subscription("files");
     assert!(migration.old.get_subscription(&name).await.unwrap().cloud_storage_config.is_none());

@@ -6,7 +6,6 @@ use landline::api::proto::pubsub::PubsubMessage;
 use serde_json::{Value, json};
 
 use super::{
-    LONG,
     harness::{Migration, ORDERS, Process, inventory, other_service, subscription, transform, until},
     store::Store,
 };
@@ -17,6 +16,7 @@ use crate::{
         postgres::Postgres,
         rest,
         sink::Sink,
+        wait::SOON,
     },
     for_durable_backends, for_one_backend, tests_on,
 };
@@ -272,7 +272,7 @@ async fn clock_is_read_twice(server: &Fixture) {
         line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
     };
     let before = readings().await;
-    eventually("the cutover reads the clock", LONG, async || readings().await >= before + 2).await;
+    eventually("the cutover reads the clock", SOON, async || readings().await >= before + 2).await;
 }
 
 async fn a_file_that_closes_during_the_wait_is_not_exported_again(backend: Backend) {
@@ -302,7 +302,7 @@ async fn a_file_that_closes_during_the_wait_is_not_exported_again(backend: Backe
         publish(filling(&last)).await;
         cutover.exits(0, "is active").await;
         publish(filling(&after)).await;
-        eventually("the next side exports", LONG, async || lines(next).contains(&after)).await;
+        eventually("the next side exports", SOON, async || lines(next).contains(&after)).await;
         assert!([&before, &during].iter().all(|text| lines(active).contains(*text) && !lines(next).contains(*text)));
         assert!(lines(active).contains(&last) || lines(next).contains(&last));
     }
@@ -331,7 +331,7 @@ async fn a_table_that_does_not_fit_stops_a_cutover_before_it_starts(_: Backend) 
         stores[broken].sql("ALTER TABLE orders ADD note text");
         migration.cut_over(&format!("rows {direction}")).await;
         old.publish(ORDERS, [message(HELLO)]).await;
-        eventually("the row is written", LONG, async || stores[broken].sql("SELECT max(note) FROM orders") == "hello").await;
+        eventually("the row is written", SOON, async || stores[broken].sql("SELECT max(note) FROM orders") == "hello").await;
     }
 }
 

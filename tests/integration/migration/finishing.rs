@@ -9,12 +9,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::ServiceExt;
 
-use super::{
-    LONG,
-    harness::{Migration, ORDERS, inventory, proxy, subscription},
-};
+use super::harness::{Migration, ORDERS, inventory, proxy, subscription};
 use crate::{
-    fixture::{Backend, eventually, within},
+    fixture::{Backend, eventually, wait::SOON, within},
     for_one_backend,
 };
 
@@ -81,8 +78,8 @@ async fn a_refused_finish_leaves_no_message_outstanding(backend: Backend) {
     let slow = Migration::between(slow_streams(old.address(), in_flight.clone()).await, new.address()).await;
     old.publish_texts(ORDERS, &["in flight"]).await;
     let finish = slow.across("mirror --project shop --finish --quiet-seconds 600 --ack-deadline-seconds 600");
-    within(LONG, "a message is in flight", in_flight.cancelled()).await;
-    eventually("the watch starts", LONG, async || inventory(old).await.contains("landline-watch-")).await;
+    within(SOON, "a message is in flight", in_flight.cancelled()).await;
+    eventually("the watch starts", SOON, async || inventory(old).await.contains("landline-watch-")).await;
     old.publish_texts(ORDERS, &["late"]).await;
     finish.exits(1, "something still publishes").await;
 

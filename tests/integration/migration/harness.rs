@@ -21,8 +21,9 @@ use tokio::net::TcpListener;
 use tonic::{body::Body, transport::Channel};
 use tower::ServiceExt;
 
-use super::LONG;
-use crate::fixture::{Api, Backend, Fixture, Received, Transport, api::channel, eventually, node::binary, ports, rest};
+use crate::fixture::{
+    Api, Backend, Fixture, Received, Transport, api::channel, eventually, node::binary, ports, rest, wait::SOON,
+};
 
 pub const ORDERS: &str = "projects/shop/topics/orders";
 
@@ -58,7 +59,7 @@ impl Process {
     }
 
     pub async fn prints(&self, text: &str) {
-        eventually(text, LONG, async || self.output().contains(text)).await;
+        eventually(text, SOON, async || self.output().contains(text)).await;
     }
 
     pub fn terminate(&self) {
@@ -75,7 +76,7 @@ impl Process {
 
     /// Checks the exit code and a part of the output.
     pub async fn exits(mut self, code: i32, text: &str) -> Self {
-        eventually("the command exits", LONG, async || self.child.try_wait().unwrap().is_some()).await;
+        eventually("the command exits", SOON, async || self.child.try_wait().unwrap().is_some()).await;
         assert_eq!(self.child.wait().unwrap().code(), Some(code));
         assert!(self.output().contains(text), "expected {text:?}");
         self
@@ -101,7 +102,7 @@ pub fn landline(line: &str) -> Command {
 pub async fn start_emulator(address: SocketAddr, options: &str, directory: &Path) -> Process {
     let line = format!("emulator --host-port {address} --set ADMIN_ADDRESS=127.0.0.1:0 {options}");
     let emulator = Process::spawn(&mut landline(&line), directory);
-    eventually("the emulator listens", LONG, async || TcpStream::connect(address).is_ok()).await;
+    eventually("the emulator listens", SOON, async || TcpStream::connect(address).is_ok()).await;
     emulator
 }
 

@@ -4,12 +4,9 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use landline::api::proto::pubsub::PubsubMessage;
 use serde_json::{Value, json};
 
-use super::{
-    LONG,
-    harness::{Migration, ORDERS, inventory, other_service, subscription, until},
-};
+use super::harness::{Migration, ORDERS, inventory, other_service, subscription, until};
 use crate::{
-    fixture::{Api, Backend, Fixture, eventually, message, message::texts, rest, sink::Sink},
+    fixture::{Api, Backend, Fixture, eventually, message, message::texts, rest, sink::Sink, wait::SOON},
     for_every_backend, for_one_backend,
 };
 
@@ -145,7 +142,7 @@ async fn finish_stops_for_a_publisher_and_names_other_projects(backend: Backend)
 
     // The running mirror must not hide the publisher.
     let finish = migration.across("mirror --project shop --finish --quiet-seconds 600 --ack-deadline-seconds 10");
-    eventually("the watch starts", LONG, async || inventory(old).await.contains("landline-watch-")).await;
+    eventually("the watch starts", SOON, async || inventory(old).await.contains("landline-watch-")).await;
     old.publish_texts(ORDERS, &["late"]).await;
     finish.exits(1, &format!("something still publishes to {ORDERS} at the source")).await;
     assert!(inventory(old).await.contains(MIRROR) && !inventory(old).await.contains("landline-watch-"));
@@ -165,7 +162,7 @@ async fn finish_returns_messages_to_subscribers_that_stay(backend: Backend) {
     new.publish_texts(ORDERS, &["not yet mirrored"]).await;
     new.delete_subscription(&new.subscription("billing")).await;
     let finish = migration.across("mirror --project shop --finish --quiet-seconds 600 --ack-deadline-seconds 10");
-    eventually("the watch starts", LONG, async || inventory(new).await.contains("landline-watch-")).await;
+    eventually("the watch starts", SOON, async || inventory(new).await.contains("landline-watch-")).await;
     new.publish_texts(ORDERS, &["late"]).await;
     finish.exits(1, &format!("something still publishes to {ORDERS} at the destination")).await;
     migration.finish().exits(0, "finished").await;

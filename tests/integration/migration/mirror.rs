@@ -69,7 +69,7 @@ impl Mirror {
     /// SIGTERM, and the end.
     pub fn stop(mut self) -> (ExitStatus, String) {
         kill_process(Pid::from_raw(self.child.id() as i32).unwrap(), Signal::TERM).unwrap();
-        let until = Instant::now() + Duration::from_secs(30);
+        let until = Instant::now() + SOON;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return (status, self.log());

@@ -21,19 +21,21 @@ use self::{
     reference::{Reference, encode, text_of},
 };
 use super::{
-    LONG,
     harness::{Migration, Process, other_service},
     store::Store,
 };
 use crate::{
     delivery::controls::{DELAYED, HOUR_MS, assert_is_due, now_ms, set_labels},
-    fixture::{Api, Backend, Fixture, OWN_ADDRESS, Transport, eventually, message, message::Build, postgres::Postgres, rest},
+    fixture::{
+        Api, Backend, Fixture, OWN_ADDRESS, Transport, eventually, message, message::Build, postgres::Postgres, rest, wait::SOON,
+    },
     for_one_backend, tests_on,
 };
 
 // With PostgreSQL as the broker, there is also a server for row exports.
 tests_on! {
-    #[before_commit(Embedded)]
+    #[before_commit()]
+    #[in_checks(Embedded)]
     [embedded Embedded, postgres Postgres]
     no_message_is_lost_between_two_deployments
 }
@@ -417,7 +419,7 @@ impl<'a> Model<'a> {
             let mut cutover = self.migration.across(&format!("cutover shop/{subscription} {options}"));
             let started = Instant::now();
             while cutover.stdout().lines().count() < steps && cutover.exit_code().is_none() {
-                assert!(started.elapsed() < LONG, "the cutover hangs");
+                assert!(started.elapsed() < SOON, "the cutover hangs");
                 self.serve(subscription, options).await;
             }
             self.count("cutover kills", usize::from(cutover.exit_code().is_none()));
@@ -443,7 +445,7 @@ impl<'a> Model<'a> {
         self.start_mirror().await;
         println!("cutover {subscription} {options}");
         let mut dry_run = self.migration.across(&format!("cutover shop/{subscription} {options} --dry-run"));
-        eventually("the dry run exits", LONG, async || dry_run.exit_code().is_some()).await;
+        eventually("the dry run exits", SOON, async || dry_run.exit_code().is_some()).await;
         let mut cutover = self.migration.across(&format!("cutover shop/{subscription} {options} --timeout-seconds 90"));
         while cutover.exit_code().is_none() {
             self.serve(subscription, options).await;
@@ -500,7 +502,7 @@ impl<'a> Model<'a> {
             self.stop_mirror().await;
             self.publish_new(Side::Source, "orders").await;
             let mut finish = self.migration.finish();
-            eventually("--finish exits", LONG, async || finish.exit_code().is_some()).await;
+            eventually("--finish exits", SOON, async || finish.exit_code().is_some()).await;
             if finish.exit_code() == Some(0) {
                 self.is_finished = true;
                 return;
@@ -542,7 +544,7 @@ impl<'a> Model<'a> {
                 self.count("deliveries", self.reference.deliveries());
                 return self.count("duplicates", self.reference.duplicates());
             }
-            assert!(started.elapsed() < LONG, "lost: {missing:?}");
+            assert!(started.elapsed() < SOON, "lost: {missing:?}");
             tokio::time::sleep(10 * POLL_INTERVAL).await;
         }
     }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::{sync::Mutex, task::JoinSet};
 
 use super::{
-    KEYS, LONG, Seen,
+    KEYS, Seen,
     harness::{Migration, ORDERS, Process, inventory, subscription, transform, until},
 };
 use crate::{
@@ -24,6 +24,7 @@ use crate::{
         message::{Build, texts},
         ports,
         sink::Sink,
+        wait::SOON,
     },
     for_durable_backends,
 };
@@ -58,7 +59,7 @@ async fn publish(publisher: Publisher) {
 
 async fn more(publisher: &Publisher) {
     let goal = publisher.lock().await.1 + 10;
-    eventually("messages are published", LONG, async || publisher.lock().await.1 >= goal).await;
+    eventually("messages are published", SOON, async || publisher.lock().await.1 >= goal).await;
 }
 
 fn record(seen: &Seen, text: &str, amount: u64) {
@@ -123,7 +124,7 @@ async fn a_project_moves_under_load_and_kills(backend: Backend) {
 
     for step in ["take a snapshot", "copy the backlog"] {
         let cutover = migration.across("cutover shop/archive --backlog");
-        eventually(step, LONG, async || [step, "is active"].iter().any(|text| cutover.output().contains(text))).await;
+        eventually(step, SOON, async || [step, "is active"].iter().any(|text| cutover.output().contains(text))).await;
     }
     destination.crash_and_restart();
     migration.cut_over("archive --backlog").await;
@@ -146,7 +147,7 @@ async fn a_project_moves_under_load_and_kills(backend: Backend) {
     let stopped = publisher.lock().await;
     for (name, seen, keys) in [("billing", billing, KEYS), ("archive", archive, KEYS), ("webhook", webhook.clone(), 1)] {
         let counts = vec![stopped.1; keys];
-        eventually(name, LONG, async || {
+        eventually(name, SOON, async || {
             while sink.count() > 0 {
                 record(&webhook, &sink.next().await.text(), 500);
             }
@@ -180,7 +181,7 @@ async fn a_project_moves_from_googles_emulator() {
     java.env("GCE_METADATA_HOST", metadata.url("").trim_start_matches("http://"));
     java.args(["-XX:TieredStopAtLevel=1", "-jar"]).arg(jar).args(["--host=127.0.0.1", &format!("--port={}", address.port())]);
     let _emulator = Process::spawn(&mut java, destination.folder.path());
-    eventually("the emulator listens", LONG, async || TcpStream::connect(address).is_ok()).await;
+    eventually("the emulator listens", SOON, async || TcpStream::connect(address).is_ok()).await;
     let migration = Migration::between(address, destination.nodes[0].address).await;
     let Migration { old, new, .. } = &migration;
     let subscriptions = [

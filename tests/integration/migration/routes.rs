@@ -4,12 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{
-    LONG,
-    harness::{Migration, ORDERS, inventory, other_service, subscription, transform},
-};
+use super::harness::{Migration, ORDERS, inventory, other_service, subscription, transform};
 use crate::{
-    fixture::{Backend, Fixture, eventually, message, message::Build, ports, sized},
+    fixture::{Backend, Fixture, eventually, message, message::Build, ports, sized, wait::SOON},
     for_one_backend,
 };
 
@@ -54,7 +51,7 @@ async fn a_route_without_a_stream_is_an_error(backend: Backend) {
         migration.old.publish_texts(&migration.old.topic(&format!("topic-{n}")), &["x"]).await;
     }
     mirror.prints("copied=8 ").await;
-    eventually("the other four routes are reported", LONG, async || {
+    eventually("the other four routes are reported", SOON, async || {
         let output = mirror.output();
         output.rsplit("12 routes: ").next().unwrap().matches("no StreamingPull stream is open").count() == 4
     })
@@ -99,7 +96,7 @@ async fn a_rejected_message_stalls_its_route_until_it_is_parked(backend: Backend
 
     destination.nodes[0].kill();
     old.publish_texts(ORDERS, &["late"]).await;
-    eventually("lag and errors grow", LONG, async || metric("lag_seconds").await > 1.0 && metric("errors_total").await > 1.0)
+    eventually("lag and errors grow", SOON, async || metric("lag_seconds").await > 1.0 && metric("errors_total").await > 1.0)
         .await;
 }
 

@@ -96,7 +96,7 @@ fn fails(command: &mut Command, reason: &str) {
 fn stop(fixture: &mut Fixture) {
     for node in &mut fixture.nodes {
         node.terminate();
-        node.wait(Duration::from_secs(90)).expect("the node stops");
+        node.wait(SOON).expect("the node stops");
     }
 }
 
@@ -377,7 +377,7 @@ async fn a_node_does_not_report_a_finished_restore_as_a_stopped_node(backend: Ba
     };
 
     start(&mut fixture).await;
-    eventually("only the node is registered", 4 * SOON, async || nodes(&fixture) == ":1\r\n").await;
+    eventually("only the node is registered", SOON, async || nodes(&fixture) == ":1\r\n").await;
     let log = fixture.nodes[0].log_tail();
     assert!(!log.contains("a node has stopped"), "{log}");
 }

@@ -5,10 +5,9 @@ use std::{
     os::unix::fs::FileExt,
     path::PathBuf,
     process::Command,
-    time::Duration,
 };
 
-use crate::fixture::{Api, Backend, Fixture, message::texts, node::binary, ports};
+use crate::fixture::{Api, Backend, Fixture, message::texts, node::binary, ports, wait::SOON};
 
 const MESSAGES: [&str; 4] = ["message-0", "message-1", "message-2", "message-3"];
 const SEGMENT: &str = "0000000001.log";
@@ -48,7 +47,7 @@ impl Store {
 
     fn stop(&mut self) {
         self.fixture.nodes[0].terminate();
-        assert!(self.fixture.nodes[0].wait(Duration::from_secs(60)).unwrap().success());
+        assert!(self.fixture.nodes[0].wait(SOON).unwrap().success());
     }
 
     #[track_caller]

@@ -130,7 +130,7 @@ async fn a_deleted_topic_is_replaced_and_its_records_are_kept(backend: Backend) 
             && site.get("root", "/api/v1/activity?resource=projects/ops/topics/audit").await.1.contains("DeleteTopic")
             && site.rest("root", "GET ops/subscriptions/landline-activity-recovery", Value::Null).await == 404
     };
-    eventually("the recovery", 2 * SOON, has_recovered).await;
+    eventually("the recovery", SOON, has_recovered).await;
 
     assert_eq!(count("earlier").await, 1);
     let url = format!("http://{}/v1/projects/{path}", site.fixture.nodes[0].address);

@@ -120,7 +120,7 @@ async fn a_marker_reaches_only_those_who_may_read_its_message(backend: Backend) 
     for (marker, id, _) in MARKERS.into_iter().filter(|(marker, ..)| *marker != REJECTED) {
         let path = format!("/api/v1/subscriptions/p1/{id}/diagnosis");
         let evidence = if marker == ERROR_BODY { "HTTP 500" } else { marker };
-        eventually(marker, 2 * SOON, async || site.get("root", &path).await.1.contains(evidence)).await;
+        eventually(marker, SOON, async || site.get("root", &path).await.1.contains(evidence)).await;
     }
 
     // The tails of the admin API do not end, and show only later messages.

@@ -29,7 +29,10 @@ use crate::{
 };
 
 for_every_backend!(
-    a_marker_is_stored_only_without_a_key,
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
+    a_marker_is_stored_only_without_a_key
+);
+for_every_backend!(
     every_reader_gets_the_published_bytes,
     dead_letters_and_redriven_messages_stay_encrypted,
     an_undo_and_a_restore_keep_the_ciphertext,
@@ -148,7 +151,7 @@ async fn dead_letters_and_redriven_messages_stay_encrypted(backend: Backend) {
     let source = put(&api, &api.subscription("failing"), failing).await;
     api.publish_texts(&topic, &[SECRET]).await;
 
-    eventually("the dead letter", 2 * SOON, async || api.pull_now(&source, 1).await.is_empty() && site.peek(&letters).len() == 1)
+    eventually("the dead letter", SOON, async || api.pull_now(&source, 1).await.is_empty() && site.peek(&letters).len() == 1)
         .await;
     let letter = site.peek(&letters).remove(0);
     assert_eq!(letter["text"], SECRET);

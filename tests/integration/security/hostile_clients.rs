@@ -99,7 +99,7 @@ async fn flood(stream: TcpStream, frames: impl Iterator<Item = Vec<u8>>) -> TcpR
             }
         }
     };
-    within(SOON * 2, "the flood", writing).await;
+    within(SOON, "the flood", writing).await;
     TcpReading { reading, _writer: writer }
 }
 
@@ -247,7 +247,7 @@ async fn bodies_that_come_a_byte_at_a_time_cost_little_and_are_given_up(backend:
     let (data, began) = (frame(DATA, 0, 1, b"x"), Instant::now());
     let mut ended = [false; 2];
     while ended != [true; 2] {
-        assert!(began.elapsed() < Duration::from_secs(120), "the server waits for ever: {ended:?}");
+        assert!(began.elapsed() < SOON, "the server waits for ever: {ended:?}");
         let mut buffer = vec![0; 1024];
         for (number, stream) in held.iter_mut().enumerate() {
             let _ = stream.write_all(if number % 2 == 0 { &data } else { b" " }).await;
@@ -414,7 +414,7 @@ async fn broken_frames_end_the_connection(backend: Backend) {
         let mut answer = Vec::new();
         let _ = within(SOON, "the end of the connection", stream.read_to_end(&mut answer)).await;
     }
-    tokio::time::timeout(Duration::from_secs(30), unharmed(&fixture, &api, before)).await.unwrap();
+    within(SOON, "the node serves", unharmed(&fixture, &api, before)).await;
 }
 
 /// INTERNAL would have clients repeat such a call for ever.

@@ -40,7 +40,7 @@ async fn next_second() -> u64 {
 fn restart_cleanly(site: &mut Site, node: usize) {
     let node = &mut site.fixture.nodes[node];
     node.terminate();
-    assert!(node.wait(2 * SOON).unwrap().success());
+    assert!(node.wait(SOON).unwrap().success());
     node.restart();
 }
 
@@ -101,7 +101,7 @@ async fn a_crash_makes_no_key_look_unused(backend: Backend) {
     site.rest("viewer", "GET p1/topics", Value::Null).await;
     site.fixture.nodes[0].restart();
 
-    eventually("the nodes", 2 * SOON, async || is_complete(&site).await).await;
+    eventually("the nodes", SOON, async || is_complete(&site).await).await;
     for name in ["viewer", "nobody"] {
         assert!(usage(&site, name).await["unused_since"].as_u64() >= Some(later), "{name}");
     }

@@ -53,7 +53,7 @@ async fn only_those_who_may_list_a_subscription_learn_its_size(backend: Backend)
         let url = format!("http://{}/v1/projects/p1/topics/orders:publish", site.fixture.nodes[0].address);
         send(site.request(caller, Method::POST, &url).body(json!({"messages": [{"data": "A".repeat(16_000)}]}).to_string())).await
     };
-    eventually("the quota", 2 * SOON, async || publish("editor").await.0 == 429).await;
+    eventually("the quota", SOON, async || publish("editor").await.0 == 429).await;
 
     for (caller, is_named) in [("editor", true), ("publisher", false)] {
         let (_, error) = publish(caller).await;

@@ -50,7 +50,7 @@ async fn a_push_to_loopback_is_denied_and_uses_no_delivery_attempt(backend: Back
     site.as_root("POST p1/topics/orders:publish", messages(1)).await;
 
     for (id, _) in hosts {
-        eventually("more denials than attempts", 2 * SOON, async || unsent(&site, id).await > f64::from(MAX_ATTEMPTS)).await;
+        eventually("more denials than attempts", SOON, async || unsent(&site, id).await > f64::from(MAX_ATTEMPTS)).await;
 
         let path = format!("/subscriptions/p1/{id}/diagnosis");
         eventually("the diagnosis", SOON, async || site.json("root", &path).await.to_string().contains("push_not_sent")).await;

@@ -33,7 +33,7 @@ async fn a_reloaded_backlog_quota_applies_to_one_project_and_is_reported(backend
     assert_eq!(publish().await, 200);
 
     set_quotas(&site, json!({"p1": {"backlog_bytes": "1kB"}}));
-    eventually("the quota applies", 2 * SOON, async || publish().await == 429).await;
+    eventually("the quota applies", SOON, async || publish().await == 429).await;
     assert_eq!(publish().await, 429);
     site.as_root("POST hidden/topics/hidden-topic:publish", messages(1)).await;
 
@@ -104,7 +104,7 @@ async fn a_topic_owner_is_warned_of_a_full_subscriber_and_can_detach_it(backend:
     // Three subscriptions have the message, and it counts once.
     assert_eq!(publish(85_000).await.0, 200);
     let warning = "projects/p1/topics/orders feeds projects/hidden/subscriptions/copy, whose project uses 8";
-    eventually("the warning", 3 * SOON, async || site.get("viewer", "/").await.1.contains(warning)).await;
+    eventually("the warning", SOON, async || site.get("viewer", "/").await.1.contains(warning)).await;
     let metrics = site.get("anonymous", "/metrics").await.1;
     assert!(metrics.contains(r#"landline_project_quota_usage{project_id="p1",quota="subscriber_stored_percent"} 8"#));
     assert!(metrics.contains(r#"landline_project_quota_usage{project_id="hidden",quota="stored_bytes"} 8"#));
@@ -112,19 +112,19 @@ async fn a_topic_owner_is_warned_of_a_full_subscriber_and_can_detach_it(backend:
     assert_eq!(delete_snapshot("editor").await, 403);
 
     assert_eq!(publish(20_000).await.0, 200);
-    eventually("the limit", 2 * SOON, async || publish(3).await.0 == 429).await;
+    eventually("the limit", SOON, async || publish(3).await.0 == 429).await;
     // The backlogs are read one after the other, so any of them can be the largest.
     let (_, error) = publish(3).await;
     assert!(error.contains("detach its subscription projects/hidden/subscriptions/") && error.contains("copy."), "{error}");
     assert!(error.contains("has reached its stored_bytes quota in AUTH_POLICY_FILE"), "{error}");
     assert_eq!(site.rest("publisher", "POST p1/topics/dead:publish", messages(1)).await, 200);
-    eventually("the finding", 2 * SOON, async || site.run_as("viewer", "diagnose p1/billing").1.contains("quota_exceeded")).await;
+    eventually("the finding", SOON, async || site.run_as("viewer", "diagnose p1/billing").1.contains("quota_exceeded")).await;
 
     for id in ["copy", "other-copy", "third-copy"] {
         assert_eq!(site.rest("editor", &format!("POST hidden/subscriptions/{id}:detach"), Value::Null).await, 200);
     }
     let remedy = "delete its snapshot projects/hidden/snapshots/kept";
-    eventually("the snapshot is named", 2 * SOON, async || publish(3).await.1.contains(remedy)).await;
+    eventually("the snapshot is named", SOON, async || publish(3).await.1.contains(remedy)).await;
     assert_eq!(delete_snapshot("publisher").await, 403);
     assert_eq!(delete_snapshot("editor").await, 200);
     eventually("publishes are accepted", SOON, async || publish(3).await.0 == 200).await;
@@ -137,12 +137,12 @@ async fn a_restore_completes_within_the_quotas_or_changes_nothing(backend: Backe
     let restore = |flags: &str| site.run_as("root", &format!("restore {} --only p1 --as copy{flags}", archive.display()));
 
     set_quotas(&site, json!({"copy": {"subscriptions": 1}}));
-    eventually("the quota applies", 2 * SOON, async || restore(" --dry-run").0 == 1).await;
+    eventually("the quota applies", SOON, async || restore(" --dry-run").0 == 1).await;
     assert!(restore("").1.contains("would exceed the quota of project copy"));
     assert_eq!(site.rest("root", "GET copy/topics/orders", Value::Null).await, 404);
 
     set_quotas(&site, json!({"copy": {"requests_per_second": 2}}));
-    eventually("the quota is raised", 2 * SOON, async || restore(" --dry-run").0 == 0).await;
+    eventually("the quota is raised", SOON, async || restore(" --dry-run").0 == 0).await;
     assert_eq!(restore("").0, 0);
 }
 
@@ -159,7 +159,7 @@ async fn a_subscriber_stops_no_topic_by_a_replay_or_a_new_subscription(backend: 
     assert_eq!(attach("replay", "kept").await, 200);
     site.as_root("POST hidden/subscriptions/replay:seek", json!({"time": "2000-01-01T00:00:00Z"})).await;
     let is_full = async || site.rest("root", "POST hidden/topics/hidden-topic:publish", messages(0)).await == 429;
-    eventually("the limit", 3 * SOON, is_full).await;
+    eventually("the limit", SOON, is_full).await;
 
     site.as_root("POST p1/topics/kept:publish", messages(1)).await;
     assert_eq!([attach("new", "orders").await, attach("replay", "kept").await], [429, 409]);

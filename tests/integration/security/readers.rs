@@ -90,7 +90,7 @@ async fn a_dropped_record_of_an_open_stream_is_repeated(backend: Backend) {
     eventually("the failure", SOON, async || !has_lost_none().await).await;
 
     site.as_root("DELETE ops/subscriptions/landline-reads", Value::Null).await;
-    eventually("the record", 3 * SOON, async || reads(&site, "root").await.len() == 1).await;
+    eventually("the record", SOON, async || reads(&site, "root").await.len() == 1).await;
     assert_eq!(logged_reads(&site), 1);
 }
 

@@ -367,7 +367,7 @@ async fn restrict(site: &Site) {
     policy["quotas"] = json!({"full": {"stored_bytes": "10kB"}, "counted": {"topics": 1, "subscriptions": 1}});
     site.security.write_policy(&policy);
 
-    eventually("the quota", 3 * SOON, async || {
+    eventually("the quota", SOON, async || {
         site.rest("admin", "POST full/topics/filled:publish", json!({"messages": [{"data": "eA=="}]})).await == 429
             && site.post("admin", "/topics/full/filled/publish", "data=x").await.0 == 429
     })

@@ -332,7 +332,7 @@ async fn the_new_refresh_token_is_stored_after_a_broker_outage(backend: Backend)
     // Longer than a single call waits for the broker to return.
     tokio::time::sleep(std::time::Duration::from_secs(4)).await;
     site.fixture.redis.as_mut().unwrap().restart();
-    eventually("a renewal with the new refresh token", 4 * SOON, async || renewals(&site, 2).await).await;
+    eventually("a renewal with the new refresh token", SOON, async || renewals(&site, 2).await).await;
 }
 
 async fn an_administrator_lists_sessions_and_ends_one(backend: Backend) {

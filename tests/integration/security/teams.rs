@@ -161,7 +161,7 @@ async fn a_team_sees_nothing_of_another_project(backend: Backend) {
     site.as_root("POST hidden/topics/hidden-topic:publish", messages(10)).await;
 
     let backlog = async |caller: &str, path: &str| site.json(caller, path).await["backlog_messages"].as_array()?.last()?.as_u64();
-    eventually("the backlogs are sampled", 4 * SOON, async || backlog("root", "/history").await == Some(16)).await;
+    eventually("the backlogs are sampled", SOON, async || backlog("root", "/history").await == Some(16)).await;
     assert_eq!(backlog("admin", "/history").await, Some(3));
     assert_eq!(backlog("admin", "/topics/p1/orders/history").await, Some(3));
     assert_eq!(backlog("root", "/topics/p1/orders/history").await, Some(6));
@@ -296,7 +296,7 @@ async fn only_administrators_see_where_an_export_goes(backend: Backend) {
     site.as_root("POST p1/topics/orders:publish", messages(500)).await;
 
     let path = "/api/v1/subscriptions/p1/export/diagnosis";
-    eventually("the export fails", 4 * SOON, async || site.get("root", path).await.1.contains("hidden-volume")).await;
+    eventually("the export fails", SOON, async || site.get("root", path).await.1.contains("hidden-volume")).await;
     let (_, diagnosis) = site.get("admin", path).await;
     assert!(diagnosis.contains("export_destination") && !diagnosis.contains("hidden-volume"), "{diagnosis}");
 
@@ -316,7 +316,7 @@ async fn a_tail_ends_with_its_permission(backend: Backend) {
     site.run(&format!("keys delete {} --set AUTH_KEYS_FILE=keys.json", site.security.key("root").2));
 
     for (tail, reason) in [(by_role, "attachSubscription denied"), (by_key, "no longer valid")] {
-        let text = within(4 * SOON, "the end of the tail", tail.text()).await.unwrap();
+        let text = within(SOON, "the end of the tail", tail.text()).await.unwrap();
         assert!(text.contains("ready") && text.contains(reason), "{text}");
     }
 }
@@ -465,7 +465,7 @@ async fn one_team_cannot_take_every_tail(backend: Backend) {
     assert!(open("root", "p1/orders").await.status().is_success());
 
     drop(tails);
-    eventually("the slots are free", 2 * SOON, async || open("editor", "p1/orders").await.status().is_success()).await;
+    eventually("the slots are free", SOON, async || open("editor", "p1/orders").await.status().is_success()).await;
 }
 
 async fn the_admin_address_requires_credentials_without_a_password(backend: Backend) {

@@ -141,7 +141,7 @@ async fn kept_messages_count_as_stored_and_fail_no_publish(backend: Backend) {
     }
     site.as_root("DELETE p1/subscriptions/billing", Value::Null).await;
 
-    eventually("the kept bytes count", 2 * SOON, async || {
+    eventually("the kept bytes count", SOON, async || {
         let metrics = reqwest::get(format!("http://{}/metrics", site.fixture.admins[0])).await.unwrap().text().await.unwrap();
         let prefix = r#"landline_project_quota_usage{project_id="p1",quota="stored_bytes"} "#;
         metrics.lines().filter_map(|line| line.strip_prefix(prefix)?.parse::<f64>().ok()).any(|bytes| bytes >= 60_000.0)
@@ -152,7 +152,7 @@ async fn kept_messages_count_as_stored_and_fail_no_publish(backend: Backend) {
     for _ in 0..7 {
         publish("dead").await;
     }
-    eventually("they make way", 2 * SOON, async || actions(&site, "admin").await.is_empty()).await;
+    eventually("they make way", SOON, async || actions(&site, "admin").await.is_empty()).await;
     let is_recorded = async || site.fixture.nodes.iter().any(|node| node.log_tail().contains("near the quota for stored bytes"));
     eventually("the audit record", SOON, is_recorded).await;
     publish("dead").await;

@@ -97,7 +97,9 @@ async fn a_message_larger_than_the_byte_limit_is_delivered(backend: Backend) {
     assert!(stream.try_message(Duration::from_millis(300)).await.is_none(), "above the byte limit");
     stream.ack(&first);
     stream.message().await;
-    let mut stream = api.stream_with(&subscription, |r| r.max_outstanding_bytes = -1).await;
+
+    let unlimited = api.create_subscription("unlimited", &topic).await;
+    let mut stream = api.stream_with(&unlimited, |r| r.max_outstanding_bytes = -1).await;
     api.publish(&topic, (0..5).map(|_| message(vec![b'x'; 1 << 20]))).await;
     stream.messages(5).await;
 }
@@ -187,9 +189,8 @@ async fn a_stalled_reader_does_not_hold_up_others(backend: Backend) {
     }
     let mut healthy = api.stream_with(&subscription, |r| r.max_outstanding_messages = 10).await;
     let mut count = 0;
-    let until = Instant::now() + Duration::from_secs(60);
     while count < 150 {
-        let received = healthy.message_within(until.saturating_duration_since(Instant::now())).await;
+        let received = healthy.message().await;
         assert_eq!(received.delivery_attempt, 1);
         healthy.ack(&received);
         count += 1;
@@ -200,12 +201,12 @@ async fn a_stalled_reader_does_not_hold_up_others(backend: Backend) {
     }
     // Once the stalled stream ends, what it had not been sent is there for others without an attempt counted.
     drop(stalled);
-    while let Some(received) = healthy.try_message(Duration::from_secs(2)).await {
+    // The rest is what fits the stalled stream's windows and the sockets' buffers, leased for 600 s.
+    while let Some(received) = healthy.try_message(if count < 180 { SOON } else { Duration::from_secs(2) }).await {
         assert_eq!(received.delivery_attempt, 1);
         healthy.ack(&received);
         count += 1;
     }
-    // The rest is what fits the stalled stream's windows and the sockets' buffers, leased for 600 s.
     assert!(count >= 180, "only {count} of 200");
 }
 
@@ -230,7 +231,7 @@ async fn a_burst_of_tiny_ack_requests_is_applied(backend: Backend) {
     }
     stream.half_close();
     // Up to 400 requests are still queued, and each is committed before the next.
-    let failure = stream.end(Duration::from_secs(180)).await;
+    let failure = stream.end(SOON).await;
     assert!(failure.is_none(), "{failure:?}");
     api.assert_drained(&topic, &subscription).await;
 }

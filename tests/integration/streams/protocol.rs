@@ -50,7 +50,7 @@ const EMPTY: StreamingPullRequest = StreamingPullRequest {
 
 /// The next response, which has to come well before a client's 15 s watchdog.
 async fn pong(stream: &mut Stream) -> (usize, Option<SubscriptionProperties>) {
-    let response = stream.response(Duration::from_secs(5)).await.unwrap_or_else(|e| panic!("no answer to a ping: {e:?}"));
+    let response = stream.response(SOON).await.unwrap_or_else(|e| panic!("no answer to a ping: {e:?}"));
     let response = response.expect("an open stream");
     (response.received_messages.len(), response.subscription_properties)
 }

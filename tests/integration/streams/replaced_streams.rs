@@ -11,7 +11,7 @@ use tonic::{
 };
 
 use crate::{
-    fixture::{Api, Backend, Fixture, Received, Stream, stream},
+    fixture::{Api, Backend, Fixture, Received, Stream, stream, wait::SOON},
     for_durable_backends, for_every_backend, for_one_backend, for_two_nodes,
 };
 
@@ -60,7 +60,7 @@ pub async fn assert_full(stream: &mut Stream) {
     // The stream may answer the first ping before it has tried to lease.
     for _ in 0..2 {
         stream.send(Default::default());
-        let response = stream.response(Duration::from_secs(60)).await.unwrap().unwrap();
+        let response = stream.response(SOON).await.unwrap().unwrap();
         assert_eq!(response.received_messages.len(), 0, "a busy worker got another job");
     }
 }
@@ -181,7 +181,7 @@ async fn a_stream_that_the_node_closes_passes_on_its_bytes(backend: Backend) {
     assert_eq!(first.end_code().await, Code::Unavailable);
 
     let mut second = open().await;
-    let end = second.response(Duration::from_secs(60)).await.unwrap_err();
+    let end = second.response(SOON).await.unwrap_err();
     assert_eq!(end.map(|failure| failure.code), Some(Code::Unavailable));
 
     api.ack(&subscription, [&job]).await;
@@ -295,7 +295,7 @@ async fn a_stream_is_replaced_on_another_node_after_a_drain_or_a_crash(backend: 
     let mut stream = worker(&second, &subscription, CLIENT).await;
     assert_full(&mut stream).await;
 
-    fixture.nodes[0].wait(Duration::from_secs(60)).unwrap();
+    fixture.nodes[0].wait(SOON).unwrap();
     fixture.nodes[0].restart();
     fixture.nodes[1].kill();
     let first = fixture.api_of_node(0, &api).await;

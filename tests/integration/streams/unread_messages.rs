@@ -13,7 +13,10 @@ use crate::{
 };
 
 for_every_backend!(
-    a_message_waits_while_its_client_is_busy_and_returns_when_the_client_leaves,
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
+    a_message_waits_while_its_client_is_busy_and_returns_when_the_client_leaves
+);
+for_every_backend!(
     a_message_waits_for_a_client_that_is_busy_with_a_purged_one,
     the_label_lets_a_waiting_message_expire_on_an_open_stream,
 );
@@ -25,7 +28,6 @@ for_two_nodes!(a_client_is_busy_with_a_message_from_a_stream_that_still_seems_op
 
 /// Longer than the streams' ack deadline.
 const QUIET: Duration = Duration::from_secs(14);
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A topic and a subscription that counts delivery attempts.
 async fn counting_pair(api: &Api) -> (String, String) {
@@ -105,7 +107,7 @@ async fn the_label_lets_a_waiting_message_expire_on_an_open_stream(backend: Back
     let last = fixture.api_of_node(fixture.nodes.len() - 1, &rest).await;
     set_labels(&last, &subscription, &[("landline-unread", "expire")]).await;
     for attempt in [2, 3] {
-        let again = stream.message_within(PATIENCE).await;
+        let again = stream.message().await;
         assert_eq!((again.text(), again.delivery_attempt), ("waiting", attempt));
     }
 }
@@ -131,7 +133,7 @@ async fn a_failed_job_expires_beside_the_one_that_its_client_extends(backend: Ba
     api.publish_texts(&topic, &["failed"]).await;
     for (stream, _) in &mut workers {
         assert_eq!(stream.message().await.text(), "failed");
-        assert_eq!(stream.message_within(PATIENCE).await.text(), "failed");
+        assert_eq!(stream.message().await.text(), "failed");
     }
 }
 
@@ -147,7 +149,7 @@ async fn a_message_without_a_receipt_expires_if_the_client_has_read_a_later_one(
     api.publish_texts(&topic, &["later"]).await;
     read(&api, &subscription, &mut stream).await;
 
-    let again = stream.message_within(PATIENCE).await;
+    let again = stream.message().await;
     assert_eq!((again.text(), again.delivery_attempt), ("dropped", 2));
 }
 
@@ -166,5 +168,5 @@ async fn a_client_is_busy_with_a_message_from_a_stream_that_still_seems_open(bac
     // A client that is no longer busy would have read it.
     api.ack(&subscription, [&running]).await;
     drop(broken);
-    assert_eq!(stream.message_within(PATIENCE).await.delivery_attempt, 2);
+    assert_eq!(stream.message().await.delivery_attempt, 2);
 }

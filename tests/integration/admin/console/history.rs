@@ -1,13 +1,11 @@
 //! The data behind the charts.
 
-use std::time::Duration;
-
 use reqwest::StatusCode;
 use serde_json::Value;
 
 use super::{Console, PASSWORD, POLL, path, texts};
 use crate::{
-    fixture::{Backend, Fixture, eventually},
+    fixture::{Backend, Fixture, eventually, wait::SOON},
     for_every_backend, for_redis, for_two_nodes,
 };
 
@@ -25,8 +23,6 @@ for_redis!(
     idle_backlogs_are_not_read_for_each_sample,
 );
 
-const SAMPLED: Duration = Duration::from_secs(50);
-
 /// The messages published, delivered and acknowledged in the whole history, then the latest backlog and messages in flight.
 async fn totals(console: &Console, path: &str) -> [u64; 5] {
     let chart: Value = serde_json::from_str(&console.page(&format!("/api/v1{path}/history")).await).unwrap();
@@ -43,7 +39,7 @@ async fn totals(console: &Console, path: &str) -> [u64; 5] {
 }
 
 async fn expect(console: &Console, path: &str, expected: [u64; 5]) {
-    eventually(&format!("{path}/history to show {expected:?}"), SAMPLED, async || {
+    eventually(&format!("{path}/history to show {expected:?}"), SOON, async || {
         tokio::time::sleep(POLL).await;
         let mut all = true;
         for _ in &console.urls {
@@ -72,7 +68,7 @@ async fn every_node_charts_the_traffic_of_all_nodes(backend: Backend) {
 
     for (name, counter) in [(&topic, "<b>20</b><span>messages published"), (&subscription, "<dt>Sent</dt><dd>8<")] {
         for _ in &console.urls {
-            eventually(counter, SAMPLED, async || console.page(&path(name)).await.contains(counter)).await;
+            eventually(counter, SOON, async || console.page(&path(name)).await.contains(counter)).await;
         }
     }
 
@@ -96,11 +92,11 @@ async fn a_restarted_node_charts_the_same_past(backend: Backend) {
     // As in a rolling upgrade, neither process that saw the backlog remains.
     for index in 0..console.urls.len() {
         console.fixture.nodes[index].terminate();
-        console.fixture.nodes[index].wait(SAMPLED).unwrap();
+        console.fixture.nodes[index].wait(SOON).unwrap();
         console.fixture.nodes[index].restart();
 
         let url = format!("{}/api/v1/history", console.urls[index]);
-        eventually("the backlog before the purge", SAMPLED, async || {
+        eventually("the backlog before the purge", SOON, async || {
             tokio::time::sleep(POLL).await;
             let chart = console.http.get(&url).bearer_auth(PASSWORD).send().await.unwrap().text().await.unwrap();
             let chart: Value = serde_json::from_str(&chart).unwrap();
@@ -117,7 +113,7 @@ async fn a_node_without_an_admin_port_reports_its_traffic(backend: Backend) {
     let console = Console::start_with(Backend::Embedded, true, &[("BROKER_URL", url.as_str())]).await;
     let api = headless.api().await;
     let (topic, _) = api.pair().await;
-    eventually("the publishes to be charted", SAMPLED, async || {
+    eventually("the publishes to be charted", SOON, async || {
         api.publish(&topic, texts("m", 1)).await;
         tokio::time::sleep(POLL).await;
         totals(&console, "").await[0] > 0
@@ -138,9 +134,9 @@ async fn idle_backlogs_are_not_read_for_each_sample(backend: Backend) {
         info.split("cmdstat_fcall:calls=").nth(1).unwrap().split(',').next().unwrap().parse().unwrap()
     };
     // Other periodic work can read every backlog too, so one cheap interval is enough. It includes a check of all states.
-    eventually("a sample with fewer calls than subscriptions", SAMPLED, async || {
+    eventually("a sample with fewer calls than subscriptions", SOON, async || {
         let (before, chart) = (function_calls(), console.page("/api/v1/history").await);
-        eventually("the next sample", SAMPLED, async || {
+        eventually("the next sample", SOON, async || {
             tokio::time::sleep(POLL).await;
             console.page("/api/v1/history").await != chart
         })

@@ -29,7 +29,7 @@ async fn lists_are_searched_sorted_and_paged(backend: Backend) {
         let link = format!("<a href=\"/subscriptions/{}/", api.project);
         html.split(&link).skip(1).map(|rest| rest.split('"').next().unwrap().to_owned()).collect()
     };
-    eventually("the largest backlog to come first", SOON * 3, async || {
+    eventually("the largest backlog to come first", SOON, async || {
         tokio::time::sleep(POLL).await;
         ids("sort=-backlog").await[0] == "zone-Ledger"
     })
@@ -49,7 +49,7 @@ async fn viewing_a_subscription_is_not_activity(backend: Backend) {
     let console = Console::start(backend).await;
     let (_, subscription) = console.fixture.api().await.pair().await;
     let at = path(&subscription);
-    eventually("the idle time to grow", SOON * 3, async || {
+    eventually("the idle time to grow", SOON, async || {
         tokio::time::sleep(POLL).await;
         for page in ["edit", "messages", "tail"] {
             console.page(&format!("{at}/{page}")).await;

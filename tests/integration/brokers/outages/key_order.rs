@@ -15,13 +15,11 @@ use tokio::{
 };
 
 use crate::{
-    fixture::{Backend, Fixture, message, within},
+    fixture::{Backend, Fixture, message, wait::SOON, within},
     tests_on,
 };
 
 tests_on! { [redis Redis, postgres Postgres] a_push_that_fails_during_an_outage_is_repeated_before_its_successors }
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A payload, and where to send the status of its response.
 type Push = (String, oneshot::Sender<u16>);
@@ -59,7 +57,7 @@ async fn a_push_that_fails_during_an_outage_is_repeated_before_its_successors(ba
     });
     let (topic, _) = ordered.await;
     api.publish(&topic, ["1", "2", "3"].map(|text| PubsubMessage { ordering_key: "key".into(), ..message(text) })).await;
-    let (_, first) = within(PATIENCE, "the first push", arrived.recv()).await.unwrap();
+    let (_, first) = within(SOON, "the first push", arrived.recv()).await.unwrap();
 
     fixture.redis.iter_mut().for_each(|redis| redis.kill());
     fixture.postgres.iter_mut().for_each(|postgres| postgres.kill());
@@ -70,7 +68,7 @@ async fn a_push_that_fails_during_an_outage_is_repeated_before_its_successors(ba
     fixture.postgres.iter_mut().for_each(|postgres| postgres.restart());
 
     for expected in ["1", "2", "3"] {
-        let (payload, status) = within(PATIENCE, "the next push", arrived.recv()).await.unwrap();
+        let (payload, status) = within(SOON, "the next push", arrived.recv()).await.unwrap();
         assert_eq!(payload, expected);
         status.send(200).unwrap();
     }

@@ -1,6 +1,8 @@
 //! An outage ends no lease. The conformance suite checks the exact times.
+//!
+//! A held clock would tell the nodes whether they have served, so the tests in which they must find that out use the real one.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use landline::api::proto::pubsub::{PushConfig, SeekRequest, seek_request::Target};
 use rustix::process::Signal;
@@ -13,19 +15,25 @@ use crate::{
         eventually,
         node::Node,
         timestamp,
-        wait::{GRACE, SOON, assert_not_before},
+        wait::{GRACE, SOON},
         within,
     },
     for_durable_backends, for_one_backend, for_two_nodes, tests_on,
 };
 
 tests_on! {
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
     [embedded Embedded, two_nodes TwoNodes, redis_cluster RedisCluster, postgres_two_nodes PostgresTwoNodes]
     a_stop_of_all_nodes_ends_no_lease
+}
+tests_on! {
+    [embedded Embedded, two_nodes TwoNodes, redis_cluster RedisCluster, postgres_two_nodes PostgresTwoNodes]
     a_crash_of_all_nodes_ends_no_lease
     a_freeze_of_all_nodes_ends_no_lease
 }
 tests_on! {
+    #[before_commit(Redis, Postgres)]
+    #[in_checks(Sentinel, PostgresTwoNodes)]
     [redis Redis, sentinel Sentinel, redis_cluster RedisCluster, postgres Postgres, postgres_two_nodes PostgresTwoNodes]
     an_outage_of_the_broker_ends_no_lease
 }
@@ -34,12 +42,15 @@ for_durable_backends!(
     a_slow_stop_ends_no_lease,
     a_push_gets_no_grace
 );
-for_two_nodes!(a_restart_beside_a_healthy_node_postpones_nothing);
+for_two_nodes!(
+    #[before_commit()]
+    #[in_checks(TwoNodes, PostgresTwoNodes)]
+    a_restart_beside_a_healthy_node_postpones_nothing
+);
 for_one_backend!(the_grace_ends_at_the_longest_extension);
 
 /// Longer than the ack deadline of [`Jobs`].
 const OUTAGE: Duration = Duration::from_secs(12);
-const LONG: Duration = Duration::from_secs(200);
 const SHORT_EXTENSIONS: &[(&str, &str)] = &[("MIN_ACK_EXTENSION_SECONDS", "1")];
 
 /// Outstanding messages of a subscription with exactly-once delivery, which rejects the ack IDs of leases that have ended.
@@ -61,7 +72,7 @@ impl Jobs {
     /// Waits until a node accepts the extension. One that finds the lease ended never does.
     async fn extend(&self, index: usize, seconds: i32) {
         let request = modify(&self.subscription, [&self.held[index]], seconds);
-        eventually("the lease is extended", 2 * SOON, async || self.api.call(request.clone()).await.is_ok()).await;
+        eventually("the lease is extended", SOON, async || self.api.call(request.clone()).await.is_ok()).await;
     }
 
     async fn returned(&self) -> usize {
@@ -74,34 +85,44 @@ async fn recovered(fixture: &Fixture, jobs: &Jobs) {
     for node in 0..fixture.nodes.len() {
         let api = fixture.api_of_node(node, &jobs.api).await;
         let request = modify(&jobs.subscription, [&jobs.held[0]], 600);
-        eventually("the lease is extended", 2 * SOON, async || api.call(request.clone()).await.is_ok()).await;
+        eventually("the lease is extended", SOON, async || api.call(request.clone()).await.is_ok()).await;
     }
 }
 
 /// Fails if an event comes after a new lease of 40 seconds has expired, as it would at the end of a grace.
 async fn assert_without_grace(fixture: &Fixture, event: impl Future) {
     let witness = Jobs::start(fixture.api().await, 1, 40).await;
-    within(LONG, "the redelivery", event).await;
+    within(SOON, "the redelivery", event).await;
     assert_eq!(witness.returned().await, 0);
 }
 
-async fn assert_leases_survive(backend: Backend, outage: impl AsyncFnOnce(&mut Fixture)) {
-    let mut fixture = Fixture::start_with(backend, SHORT_EXTENSIONS).await;
+async fn held(backend: Backend) -> Fixture {
+    Fixture::start_held(backend, SHORT_EXTENSIONS).await
+}
+
+async fn real(backend: Backend) -> Fixture {
+    Fixture::start_with(backend, SHORT_EXTENSIONS).await
+}
+
+async fn assert_leases_survive(mut fixture: Fixture, outage: impl AsyncFnOnce(&mut Fixture)) {
     let expired = Jobs::start(fixture.api().await, 1, 10).await;
     expired.extend(0, 1).await;
-    sleep(Duration::from_secs(5)).await;
+    fixture.advance(Duration::from_secs(5)).await;
 
     let mut all = Vec::new();
     for api in fixture.apis().await {
         all.push(Jobs::start(api, 4, 10).await);
     }
+    // An outage spares only the leases that began before its end.
+    fixture.advance(Duration::from_millis(1)).await;
     outage(&mut fixture).await;
 
     for jobs in &all {
         recovered(&fixture, jobs).await;
     }
-    // A node that is in doubt keeps leases too, but only for some seconds.
-    sleep(Duration::from_secs(8)).await;
+    // A node that is in doubt keeps leases too, but only until its next beats, and for some seconds more.
+    sleep(Duration::from_secs(2)).await;
+    fixture.advance(Duration::from_secs(6)).await;
 
     for jobs in &all {
         assert_eq!(jobs.returned().await, 0);
@@ -117,13 +138,13 @@ async fn assert_leases_survive(backend: Backend, outage: impl AsyncFnOnce(&mut F
 
 fn stop(node: &mut Node) {
     node.terminate();
-    assert!(node.wait(LONG).is_some_and(|status| status.success()));
+    assert!(node.wait(SOON).is_some_and(|status| status.success()));
 }
 
 async fn a_stop_of_all_nodes_ends_no_lease(backend: Backend) {
-    assert_leases_survive(backend, async |fixture: &mut Fixture| {
+    assert_leases_survive(held(backend).await, async |fixture: &mut Fixture| {
         fixture.nodes.iter_mut().for_each(stop);
-        sleep(OUTAGE).await;
+        fixture.lapse(OUTAGE).await;
         fixture.nodes.iter_mut().for_each(Node::restart);
     })
     .await;
@@ -131,24 +152,26 @@ async fn a_stop_of_all_nodes_ends_no_lease(backend: Backend) {
 
 /// The deadlines pass only after the restart.
 async fn a_crash_of_all_nodes_ends_no_lease(backend: Backend) {
-    assert_leases_survive(backend, async |fixture: &mut Fixture| {
+    let fixture = if backend == Backend::Embedded { held(backend).await } else { real(backend).await };
+    assert_leases_survive(fixture, async |fixture: &mut Fixture| {
         fixture.crash_and_restart();
-        sleep(OUTAGE).await;
+        fixture.advance(OUTAGE).await;
     })
     .await;
 }
 
 async fn a_freeze_of_all_nodes_ends_no_lease(backend: Backend) {
-    assert_leases_survive(backend, async |fixture: &mut Fixture| {
+    let fixture = if backend == Backend::Embedded { held(backend).await } else { real(backend).await };
+    assert_leases_survive(fixture, async |fixture: &mut Fixture| {
         fixture.nodes.iter().for_each(|node| node.signal(Signal::STOP));
-        sleep(OUTAGE).await;
+        fixture.lapse(OUTAGE).await;
         fixture.nodes.iter().for_each(|node| node.signal(Signal::CONT));
     })
     .await;
 }
 
 async fn an_outage_of_the_broker_ends_no_lease(backend: Backend) {
-    assert_leases_survive(backend, async |fixture: &mut Fixture| {
+    assert_leases_survive(real(backend).await, async |fixture: &mut Fixture| {
         if let Some(postgres) = &mut fixture.postgres {
             postgres.kill();
             sleep(OUTAGE).await;
@@ -181,7 +204,7 @@ async fn hung_push(fixture: &Fixture, ack_deadline_seconds: i32) -> TcpListener 
 
 /// The node waits for a push, and the deadlines pass while it accepts no connection.
 async fn a_slow_stop_ends_no_lease(backend: Backend) {
-    assert_leases_survive(backend, async |fixture: &mut Fixture| {
+    assert_leases_survive(real(backend).await, async |fixture: &mut Fixture| {
         let endpoint = hung_push(fixture, 15).await;
         let _request = within(SOON, "the push", endpoint.accept()).await.unwrap();
         stop(&mut fixture.nodes[0]);
@@ -191,32 +214,35 @@ async fn a_slow_stop_ends_no_lease(backend: Backend) {
 }
 
 async fn a_push_gets_no_grace(backend: Backend) {
-    let mut fixture = Fixture::start(backend).await;
+    let mut fixture = Fixture::start_held(backend, &[]).await;
     let endpoint = hung_push(&fixture, 10).await;
     let _request = within(SOON, "the push", endpoint.accept()).await.unwrap();
 
-    fixture.crash_and_restart();
-    assert_without_grace(&fixture, endpoint.accept()).await;
+    fixture.nodes[0].kill();
+    fixture.lapse(2 * OUTAGE).await;
+    fixture.nodes[0].restart();
+    within(SOON, "the next push", endpoint.accept()).await.unwrap();
 }
 
 async fn a_crash_loop_gives_a_second_grace_only_to_an_extended_lease(backend: Backend) {
-    let mut fixture = Fixture::start_with(backend, SHORT_EXTENSIONS).await;
-    let started = Instant::now();
+    let mut fixture = Fixture::start_held(backend, SHORT_EXTENSIONS).await;
+    let started = fixture.now();
+    let elapsed = |fixture: &Fixture| fixture.now().duration_since(started).unwrap();
     let dead = Jobs::start(fixture.api().await, 1, 10).await;
     let alive = Jobs::start(fixture.api().await, 1, 10).await;
 
     loop {
-        assert!(started.elapsed() < LONG, "the message of the dead worker did not return");
+        assert!(elapsed(&fixture) < 2 * GRACE, "the message of the dead worker did not return");
         alive.extend(0, 4).await;
         fixture.nodes[0].kill();
-        sleep(Duration::from_secs(6)).await;
+        fixture.lapse(Duration::from_secs(6)).await;
         fixture.nodes[0].restart();
 
         if fixture.api_of_node(0, &dead.api).await.pull_now(&dead.subscription, 1).await.len() == 1 {
             break;
         }
     }
-    assert_not_before(started, GRACE.as_secs_f64(), "the message of the dead worker returned");
+    assert!(elapsed(&fixture) >= GRACE, "the message of the dead worker returned early");
     alive.extend(0, 600).await;
 }
 
@@ -234,12 +260,12 @@ async fn a_restart_beside_a_healthy_node_postpones_nothing(backend: Backend) {
 }
 
 async fn the_grace_ends_at_the_longest_extension(backend: Backend) {
-    let mut fixture = Fixture::start_with(backend, &[("MAX_ACK_EXTENSION_SECONDS", "20")]).await;
-    let started = Instant::now();
+    let mut fixture = Fixture::start_held(backend, &[("MAX_ACK_EXTENSION_SECONDS", "20")]).await;
     let jobs = Jobs::start(fixture.api().await, 1, 10).await;
 
+    fixture.advance(Duration::from_secs(1)).await;
     fixture.crash_and_restart();
     let api = fixture.api_of_node(0, &jobs.api).await;
-    assert_without_grace(&fixture, async { while api.pull_once(&jobs.subscription, 1).await.is_empty() {} }).await;
-    assert_not_before(started, 20.0, "the message returned");
+    fixture.wait_out(19, async || api.delivers(&jobs.subscription).await).await;
+    api.pull(&jobs.subscription, 1).await;
 }

@@ -33,24 +33,24 @@ async fn stale_sentinels_are_reported_and_a_node_serves_while_all_others_agree()
     for known in 4..=6 {
         redis.watchers[2].kill();
         if known == 5 {
-            eventually("the replacement to be missed", 4 * SOON, async || reports(2).await).await;
-            eventually("two of four Sentinels to suffice", 4 * SOON, async || publishes().await).await;
+            eventually("the replacement to be missed", SOON, async || reports(2).await).await;
+            eventually("two of four Sentinels to suffice", SOON, async || publishes().await).await;
         }
 
         redis.watchers[2] = Redis::launch_sentinel_on(Host::LOCAL, directory.path(), primary, 2);
         let has_met = |sentinel: &Redis| sentinel.responds(&["INFO", "sentinel"], &format!("sentinels={known}"));
-        eventually("the new Sentinel to be known", 4 * SOON, async || redis.watchers[..2].iter().all(has_met)).await;
-        eventually("another stale entry", 4 * SOON, async || reports(known - 3).await).await;
+        eventually("the new Sentinel to be known", SOON, async || redis.watchers[..2].iter().all(has_met)).await;
+        eventually("another stale entry", SOON, async || reports(known - 3).await).await;
     }
 
     assert!(fixture.nodes[0].log_tail().contains(&format!("SENTINEL RESET {name}")));
-    eventually("three of three Sentinels to confirm the primary", 4 * SOON, async || publishes().await).await;
+    eventually("three of three Sentinels to confirm the primary", SOON, async || publishes().await).await;
 
     redis.watchers[2].kill();
-    eventually("two of six Sentinels not to suffice", 4 * SOON, async || !publishes().await).await;
+    eventually("two of six Sentinels not to suffice", SOON, async || !publishes().await).await;
 
     for sentinel in &redis.watchers[..2] {
         sentinel.command(&["SENTINEL", "RESET", name]).unwrap();
     }
-    eventually("the remedy to work", 4 * SOON, async || reports(0).await && publishes().await).await;
+    eventually("the remedy to work", SOON, async || reports(0).await && publishes().await).await;
 }

@@ -21,21 +21,26 @@ use crate::{
         node::Node,
         ports, postgres,
         stream::first,
+        wait::SOON,
     },
     for_two_nodes, tests_on,
 };
 
-for_two_nodes!(clients_move_to_the_node_that_has_the_broker);
+for_two_nodes!(
+    #[before_commit(TwoNodes)]
+    #[in_checks(PostgresTwoNodes)]
+    clients_move_to_the_node_that_has_the_broker
+);
 
 tests_on! {
-    #[before_commit(RedisCluster)]
+    #[before_commit()]
+    #[in_checks(RedisCluster)]
     [redis_cluster RedisCluster]
     clients_leave_a_node_without_a_shard_only_if_another_has_it
 }
 
 /// Longer than a node keeps its connections without its broker.
 const LONG_OUTAGE: Duration = Duration::from_secs(40);
-const PATIENCE: Duration = Duration::from_secs(90);
 const REST_PUBLISH: &str = r#"{"messages": [{"data": "bQ=="}]}"#;
 
 /// Passes each new connection to the current node, as a Kubernetes Service does.
@@ -61,7 +66,7 @@ async fn insert_link(fixture: &mut Fixture) -> Relay {
     let node = &mut fixture.nodes[0];
     node.spec.env.push(("CONNECTORS_GCP_BROKER_URL".into(), url));
     node.terminate();
-    node.wait(PATIENCE).unwrap();
+    node.wait(SOON).unwrap();
     tokio::task::block_in_place(|| node.restart());
     link
 }
@@ -131,7 +136,7 @@ async fn assert_clients_move<G>(nodes: [&Node; 2], (topic, subscription): (Strin
     let service = start_service(changes).await;
     let (subscriber, publisher, rest) = (channel(service), channel(service), reqwest::Client::new());
     let receives = async || match Stream::open(subscriber.clone(), first(&subscription)).await {
-        Ok(mut stream) => matches!(stream.response(PATIENCE).await, Ok(Some(_))),
+        Ok(mut stream) => matches!(stream.response(SOON).await, Ok(Some(_))),
         Err(_) => false,
     };
     let publishes = async || unary(publisher.clone(), publish_request(&topic, [message("m")]), None).await.is_ok();
@@ -149,7 +154,7 @@ async fn assert_clients_move<G>(nodes: [&Node; 2], (topic, subscription): (Strin
     let _cut = cut().await;
     ready_node.send_replace(nodes[1].address);
 
-    eventually("a publish over gRPC", PATIENCE, publishes).await;
-    eventually("a publish over REST", PATIENCE, publishes_over_rest).await;
-    eventually("a delivery", PATIENCE, receives).await;
+    eventually("a publish over gRPC", SOON, publishes).await;
+    eventually("a publish over REST", SOON, publishes_over_rest).await;
+    eventually("a delivery", SOON, receives).await;
 }

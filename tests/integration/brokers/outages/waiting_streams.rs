@@ -9,6 +9,7 @@ use crate::{
     fixture::{
         Backend, Fixture,
         stream::{Stream, first},
+        wait::SOON,
     },
     tests_on,
 };
@@ -17,7 +18,6 @@ tests_on! { [redis Redis, postgres Postgres] a_waiting_stream_ends_when_its_node
 
 tests_on! { [redis_cluster RedisCluster] a_waiting_stream_ends_when_its_node_loses_its_shard }
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Longer than two checks of the broker.
 const QUIET: Duration = Duration::from_secs(7);
 
@@ -37,7 +37,7 @@ async fn a_waiting_stream_ends_when_its_node_loses_the_broker(backend: Backend) 
     fixture.redis.iter_mut().for_each(|redis| redis.kill());
     fixture.postgres.iter_mut().for_each(|postgres| postgres.kill());
     for stream in [&mut empty, &mut full] {
-        assert_eq!(stream.end(PATIENCE).await.map(|failure| failure.code), Some(Code::Unavailable));
+        assert_eq!(stream.end(SOON).await.map(|failure| failure.code), Some(Code::Unavailable));
     }
 }
 
@@ -72,7 +72,7 @@ async fn a_waiting_stream_ends_when_its_node_loses_its_shard(backend: Backend) {
     // A killed shard would close its connections, and that alone ends a stream that has room for a message.
     shards[lost].pause();
 
-    assert_eq!(cut_off.end(PATIENCE).await.map(|failure| failure.code), Some(Code::Unavailable));
+    assert_eq!(cut_off.end(SOON).await.map(|failure| failure.code), Some(Code::Unavailable));
     api.publish_texts(&topic, &["after"]).await;
     while other.message().await.text() != "after" {}
 }

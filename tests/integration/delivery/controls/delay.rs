@@ -6,7 +6,10 @@ use super::*;
 use crate::fixture::{seconds, timestamp};
 
 crate::for_every_backend!(
-    pull_delivers_each_message_at_its_time,
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
+    pull_delivers_each_message_at_its_time
+);
+crate::for_every_backend!(
     streams_and_push_deliver_each_message_at_its_time,
     a_scheduled_message_holds_back_only_its_ordering_key,
     a_seek_schedules_messages_again,

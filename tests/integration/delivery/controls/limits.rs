@@ -12,10 +12,10 @@ use crate::fixture::{
 };
 
 crate::for_every_backend!(
-    outstanding_messages_are_capped,
-    a_seek_does_not_raise_push_concurrency,
-    push_requests_and_their_retries_are_paced
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
+    outstanding_messages_are_capped
 );
+crate::for_every_backend!(a_seek_does_not_raise_push_concurrency, push_requests_and_their_retries_are_paced);
 crate::for_one_backend!(capped_push_resumes_after_a_crash_before_the_ack_deadline);
 
 async fn outstanding_messages_are_capped(backend: Backend) {
@@ -84,7 +84,7 @@ async fn push_requests_and_their_retries_are_paced(backend: Backend) {
     // At this rate the rest would take more than 600 seconds.
     set_labels(&api, &subscription, &[("landline-push-rate", "1")]).await;
     set_labels(&api, &subscription, &[]).await;
-    crate::fixture::eventually("the rest is pushed", Duration::from_secs(60), async || sink.count() >= 672).await;
+    crate::fixture::eventually("the rest is pushed", SOON, async || sink.count() >= 672).await;
 }
 
 async fn capped_push_resumes_after_a_crash_before_the_ack_deadline(backend: Backend) {
@@ -107,6 +107,6 @@ async fn capped_push_resumes_after_a_crash_before_the_ack_deadline(backend: Back
     let (mut crashed, endpoint, _lost_request) = start_push("1").await;
 
     crashed.crash_and_restart();
-    within(Duration::from_secs(120), "the next push", endpoint.accept()).await.unwrap();
+    within(SOON, "the next push", endpoint.accept()).await.unwrap();
     assert!(timeout(QUIET, healthy_endpoint.accept()).await.is_err(), "a request in flight was repeated");
 }

@@ -4,7 +4,11 @@ use landline::api::proto::pubsub::DeadLetterPolicy;
 
 use super::*;
 
-crate::for_every_backend!(a_pause_stops_every_kind_of_delivery, dead_letters_are_forwarded_during_a_pause);
+crate::for_every_backend!(
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
+    a_pause_stops_every_kind_of_delivery
+);
+crate::for_every_backend!(dead_letters_are_forwarded_during_a_pause);
 
 /// Returns once every node has seen the pause.
 async fn pause(api: &Api, subscription: &str) {

@@ -22,9 +22,9 @@ async fn a_commit_that_no_standby_confirms_is_not_acknowledged(backend: Backend)
     // No standby is connected. Another subscription's check tells when the node has noticed.
     database.set("synchronous_standby_names", "other");
     let probe = json!({"bigqueryConfig": {"table": "shop.sales.orders"}, "filter": "attributes:none"});
-    eventually("the server is unusable", TIMEOUT, async || site.create("probe", &topic, probe.clone()).await.status == 400).await;
+    eventually("the server is unusable", SOON, async || site.create("probe", &topic, probe.clone()).await.status == 400).await;
     site.api.publish_texts(&topic, &["one"]).await;
-    eventually("the export pauses", TIMEOUT, async || reports("waits for 1 standbys").await).await;
+    eventually("the export pauses", SOON, async || reports("waits for 1 standbys").await).await;
     assert_eq!(database.sql(&format!("SELECT count(*) {waiting}")), "0");
 
     // The standby has the wrong name, and the reader confirms nothing. A cancelled commit must be followed by another.
@@ -33,8 +33,8 @@ async fn a_commit_that_no_standby_confirms_is_not_acknowledged(backend: Backend)
     for _ in 0..2 {
         let cancel = format!("SELECT pg_cancel_backend(pid) {waiting}");
         let rows = database.sql("SELECT count(*) FROM sales.orders");
-        eventually("a commit waits", TIMEOUT, async || !database.sql(&cancel).is_empty()).await;
-        eventually("it ends", TIMEOUT, async || database.sql("SELECT count(*) FROM sales.orders") != rows).await;
+        eventually("a commit waits", SOON, async || !database.sql(&cancel).is_empty()).await;
+        eventually("it ends", SOON, async || database.sql("SELECT count(*) FROM sales.orders") != rows).await;
     }
     assert_eq!(site.diagnosis("export").await["backlog"]["messages"], 1);
     database.set("synchronous_standby_names", "*");
@@ -51,7 +51,7 @@ async fn only_existing_exports_write_to_a_server_with_an_asynchronous_standby(ba
     site.api.create_subscription("pulled", &topic).await;
 
     let _standby = database.standby();
-    eventually("the standby connects", TIMEOUT, async || database.sql("SELECT count(*) FROM pg_stat_replication") == "1").await;
+    eventually("the standby connects", SOON, async || database.sql("SELECT count(*) FROM pg_stat_replication") == "1").await;
     site.fixture.crash_and_restart();
     for rejected in
         [site.create("new", &topic, export("orders")).await, site.update("pulled", "bigqueryConfig", export("orders")).await]
@@ -67,12 +67,12 @@ async fn only_existing_exports_write_to_a_server_with_an_asynchronous_standby(ba
 
     let diagnose = || Command::new(binary()).args(["diagnose", "--admin", &site.fixture.admins[0]]).output().unwrap();
     let is_reported = || String::from_utf8_lossy(&diagnose().stdout).contains("the dataset shop.sales of an export");
-    eventually("the risk is reported", TIMEOUT, async || is_reported()).await;
+    eventually("the risk is reported", SOON, async || is_reported()).await;
     assert_eq!(diagnose().status.code(), Some(2));
     assert!(String::from_utf8_lossy(&site.admin("/metrics").await.body).contains("landline_durability_risks 1\n"));
 
     site.api.delete_subscription(&site.api.subscription("existing")).await;
-    eventually("the risk ends with the export", TIMEOUT, async || !is_reported()).await;
+    eventually("the risk ends with the export", SOON, async || !is_reported()).await;
 }
 
 async fn a_preloaded_export_waits_until_its_server_is_durable(backend: Backend) {
@@ -90,7 +90,7 @@ async fn a_preloaded_export_waits_until_its_server_is_durable(backend: Backend) 
     for _ in 0..2 {
         site.fixture.crash_and_restart();
         site.api.publish_texts(&topic, &["one"]).await;
-        eventually("the export pauses", TIMEOUT, async || site.log().contains("the export is paused")).await;
+        eventually("the export pauses", SOON, async || site.log().contains("the export is paused")).await;
         assert!(site.log().contains("set fsync = on"));
         assert_eq!(database.sql("SELECT count(*) FROM sales.orders"), "0");
         fs::write(&site.fixture.nodes[0].spec.log, "").unwrap();
@@ -125,8 +125,7 @@ async fn the_uncommitted_rows_of_a_frozen_node_do_not_block_an_export(backend: B
     let holder = database.connect("landline").await;
     holder.batch_execute("SELECT pg_advisory_lock(1)").await.unwrap();
     export(&frozen).await;
-    eventually("the insert waits", TIMEOUT, async || database.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1")
-        .await;
+    eventually("the insert waits", SOON, async || database.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1").await;
     frozen.fixture.nodes[0].signal(rustix::process::Signal::STOP);
     drop(holder);
 

@@ -128,7 +128,7 @@ async fn a_purged_message_is_not_written(backend: Backend) {
     let topic = site.api.create_topic("orders").await;
     site.create("export", &topic, json!({"cloudStorageConfig": small_files("a/")})).await.success();
     site.api.publish_texts(&topic, &["purged"]).await;
-    eventually("the message is in an open file", TIMEOUT, async || site.diagnosis("export").await["backlog"]["in_flight"] == 1)
+    eventually("the message is in an open file", SOON, async || site.diagnosis("export").await["backlog"]["in_flight"] == 1)
         .await;
     let now = humantime::format_rfc3339(std::time::SystemTime::now()).to_string();
     site.send("POST", "subscriptions/export:seek", json!({"time": now})).await.success();

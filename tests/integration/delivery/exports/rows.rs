@@ -66,7 +66,7 @@ async fn a_bad_row_fails_alone_and_a_bad_table_costs_no_attempts(backend: Backen
         assert!(attributes[REASON].contains(bad[letter.text()]), "{}: {attributes:?}", letter.text());
         assert_eq!(attributes["CloudPubSubDeadLetterSourceDeliveryCount"], "5");
     }
-    eventually("the diagnosis has a reason", TIMEOUT, async || {
+    eventually("the diagnosis has a reason", SOON, async || {
         let findings = site.diagnosis("export").await["findings"].to_string();
         findings.contains("export_messages_failing")
             && failing.iter().any(|id| findings.contains(&format!("Message {id} failed")))

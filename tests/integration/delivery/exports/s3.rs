@@ -128,7 +128,7 @@ async fn only_a_stored_upload_is_acknowledged(backend: Backend) {
     {
         store.state.lock().refusals = [refusal; 1000].into();
         site.api.publish(&topic, [filling("one")]).await;
-        eventually("the export pauses", TIMEOUT, async || {
+        eventually("the export pauses", SOON, async || {
             site.diagnosis("export").await["findings"].to_string().contains(&format!("returned {}", refusal.0))
         })
         .await;
@@ -167,7 +167,7 @@ async fn credentials_and_encryption_come_from_the_file(backend: Backend) {
         site.create(name, &topic, export_to(name)).await.success();
     }
     site.api.publish(&topic, [filling("one")]).await;
-    eventually("every bucket has the file", TIMEOUT, async || store.state.lock().stored.len() == cases.len()).await;
+    eventually("every bucket has the file", SOON, async || store.state.lock().stored.len() == cases.len()).await;
     let state = store.state.lock();
     for (name, _, header, value) in &cases {
         let (_, headers, _) = state.stored.iter().find(|(path, ..)| path.starts_with(&format!("/lake/{name}/"))).unwrap();

@@ -271,7 +271,7 @@ async fn other_users_have_no_access_to_the_files_of_a_new_or_an_existing_store()
     let (topic, subscription) = api.pair().await;
     api.publish_texts(&topic, &["card"]).await;
     served.nodes[0].terminate();
-    served.nodes[0].wait(2 * SOON).unwrap();
+    served.nodes[0].wait(SOON).unwrap();
 
     let data = served.data();
     let files: Vec<_> = fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().path()).collect();

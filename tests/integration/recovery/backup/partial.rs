@@ -38,7 +38,10 @@ use crate::{
 };
 
 for_every_backend!(
-    a_purged_subscription_alone_gets_its_messages_back,
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
+    a_purged_subscription_alone_gets_its_messages_back
+);
+for_every_backend!(
     a_deleted_topic_returns_with_its_schema_and_policies,
     a_deleted_topic_returns_under_its_surviving_subscriptions,
     a_message_is_stored_once_for_its_recipients,

@@ -34,7 +34,10 @@ use crate::{
 };
 
 for_every_backend!(
-    a_deleted_subscription_returns_as_it_was,
+    #[before_commit(Embedded, TwoNodes, PostgresTwoNodes)]
+    a_deleted_subscription_returns_as_it_was
+);
+for_every_backend!(
     a_purge_and_a_detach_are_undone,
     a_replacement_under_traffic_loses_nothing,
     a_deleted_topic_returns_with_its_subscriptions,
@@ -521,7 +524,11 @@ async fn a_full_disk_does_not_make_an_undo_select_an_earlier_change(backend: Bac
         let published = api.call(publish_request(&filler, [message(vec![b'x'; 1_000_000])])).await;
         published.is_err_and(|failure| failure.code == Code::ResourceExhausted)
     };
-    eventually("the eviction of the second purge", 6 * SOON, async || is_full().await && listed(&fixture).is_empty()).await;
+    let evicts = async || {
+        while !is_full().await {}
+        listed(&fixture).is_empty()
+    };
+    eventually("the eviction of the second purge", SOON, evicts).await;
 
     // The first purge would be reported as already undone.
     assert_eq!(undo(&fixture, "shop/billing").output().unwrap().status.code(), Some(1));

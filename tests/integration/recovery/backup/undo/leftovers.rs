@@ -75,7 +75,7 @@ async fn only_an_unused_subscription_expires_and_it_makes_way_first(backend: Bac
     drain(&api, "pod-restored", 1).await;
 
     fill("orders", 600_000).await;
-    eventually("the older accident outlasts it", 2 * SOON, async || listed(&fixture) == ["delete accident"]).await;
+    eventually("the older accident outlasts it", SOON, async || listed(&fixture) == ["delete accident"]).await;
 }
 
 async fn clients_get_thirty_minutes_to_notice_a_crash_and_three_after_a_stop(backend: Backend) {
@@ -93,7 +93,7 @@ async fn clients_get_thirty_minutes_to_notice_a_crash_and_three_after_a_stop(bac
     let stop_and_restart = |fixture: &mut Fixture| {
         for node in &mut fixture.nodes {
             node.terminate();
-            assert!(node.wait(EXPIRY).is_some_and(|status| status.success()));
+            assert!(node.wait(SOON).is_some_and(|status| status.success()));
             node.restart();
         }
     };
@@ -106,7 +106,7 @@ async fn clients_get_thirty_minutes_to_notice_a_crash_and_three_after_a_stop(bac
     let node = fixture.nodes.last_mut().unwrap();
     node.kill();
     node.restart();
-    eventually("thirty minutes", 2 * SOON, async || expires_at(&fixture).is_some_and(|time| time >= earliest)).await;
+    eventually("thirty minutes", SOON, async || expires_at(&fixture).is_some_and(|time| time >= earliest)).await;
 
     stop_and_restart(&mut fixture);
     eventually("the same afterwards", SOON, async || expires_at(&fixture).is_some_and(|time| time >= earliest)).await;
@@ -145,10 +145,8 @@ async fn the_largest_holders_are_listed_from_80_percent_and_on_request(backend: 
     let _stream = api.stream(&subscribe(&api, "live", "events", json!({})).await).await;
     publish("events", 250_000).await.unwrap();
 
-    eventually("the quota", 2 * SOON, async || {
-        api.fails(publish_request(&api.topic("events"), [])).await == Code::ResourceExhausted
-    })
-    .await;
+    eventually("the quota", SOON, async || api.fails(publish_request(&api.topic("events"), [])).await == Code::ResourceExhausted)
+        .await;
     let error = publish("events", 1).await.unwrap_err().message;
     assert!(error.contains(&format!("largest subscription is {}", api.subscription("leftover"))), "{error}");
 

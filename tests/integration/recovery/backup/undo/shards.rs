@@ -108,6 +108,6 @@ async fn delete_with_short_deadlines(fixture: &Fixture, api: &Api, name: &str) {
         let response = tokio::time::timeout(Duration::from_secs(10), deletion).await;
         response.is_ok_and(|result| result.err().is_none_or(|failure| failure.code == Code::NotFound))
     };
-    eventually("the deletion", 8 * SOON, is_deleted).await;
+    eventually("the deletion", SOON, is_deleted).await;
     assert!(fixture.nodes[0].log_tail().contains("its messages were not kept"));
 }
