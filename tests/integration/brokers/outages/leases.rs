@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use landline::api::proto::pubsub::{PushConfig, SeekRequest, seek_request::Target};
 use rustix::process::Signal;
-use tokio::{net::TcpListener, time::sleep};
+use tokio::{
+    net::TcpListener,
+    time::{sleep, timeout},
+};
 
 use crate::{
     fixture::{
@@ -221,6 +224,14 @@ async fn a_push_gets_no_grace(backend: Backend) {
     fixture.nodes[0].kill();
     fixture.lapse(2 * OUTAGE).await;
     fixture.nodes[0].restart();
+
+    // A node on Redis needs time to pass after its start. The clock stops before a grace would end.
+    for _ in 0..GRACE.as_secs() / 2 {
+        if timeout(Duration::from_secs(1), endpoint.accept()).await.is_ok_and(|accepted| accepted.is_ok()) {
+            return;
+        }
+        fixture.advance(Duration::from_secs(1)).await;
+    }
     within(SOON, "the next push", endpoint.accept()).await.unwrap();
 }
 
