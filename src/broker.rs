@@ -25,8 +25,8 @@ pub(crate) use self::{
         holders::{Holders, QueueHolder},
         inspection::{DeliveryState, Listing, Metric, MetricValue, Peek, PeekRequest, Peeked, ScheduleStats},
         leasing::{
-            AckOrder, Backoff, DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseMode, LeaseToken, Leased, Outcome,
-            SeekTarget, Urgency,
+            AckOrder, Backoff, DeadLetter, DeadlineChange, Deferral, Demand, Filter, KeyWindows, LeaseMode, LeaseToken, Leased,
+            Outcome, SeekTarget, Urgency,
         },
         publishing::{Append, Appended, Attached, MAX_ROUTE_HOLD, Route, Target},
         records::{
@@ -39,7 +39,7 @@ pub(crate) use self::{
 pub use self::{
     engine::{
         error::EngineError as BrokerError,
-        inspection::{DeliveryState as Standing, QueueStats},
+        inspection::{DeliveryState as Standing, LeaseStart, QueueStats},
     },
     facade::Broker,
 };

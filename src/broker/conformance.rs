@@ -6,6 +6,7 @@ pub mod deduplication;
 pub mod deferral;
 pub mod fairness;
 pub mod history;
+pub mod key_windows;
 pub mod ledger;
 pub mod outages;
 pub mod panics;
@@ -42,7 +43,7 @@ use super::{
     next_session_id,
 };
 use crate::{
-    broker::Urgency,
+    broker::{KeyWindows, Urgency},
     model::{EncodedMessage, RetryPolicy},
 };
 
@@ -321,7 +322,13 @@ impl<B: Engine + ?Sized> Rig<B> {
     }
 
     pub async fn modify(&self, queue: &QueueRef, leased: &[Leased], deadline_ms: u64) -> Vec<Outcome> {
-        let change = |l: &Leased| DeadlineChange { token: l.token, deadline_ms, backoff: Backoff::Policy, max_life_ms: 0 };
+        let change = |l: &Leased| DeadlineChange {
+            token: l.token,
+            deadline_ms,
+            backoff: Backoff::Policy,
+            max_life_ms: 0,
+            order: AckOrder::Any,
+        };
         self.broker.modify_deadlines(queue, &leased.iter().map(change).collect::<Vec<_>>(), Urgency::Now).await.unwrap()
     }
 
@@ -347,6 +354,8 @@ pub fn lease_request(queue: &QueueRef, session: &Arc<Session>, max_messages: usi
         shared_window: None,
         max_per_line: None,
         one_per_key: false,
+        max_per_key: None,
+        key_windows: KeyWindows::Never,
         grace: Arc::default(),
     }
 }

@@ -14,6 +14,7 @@ mod clock;
 mod compaction;
 mod controls;
 mod cutoffs;
+mod expiry;
 mod headroom;
 mod held;
 mod index;
@@ -175,9 +176,13 @@ impl Shared {
         }
         let now_ms = state.tick(clock_ms);
 
-        if let Knowledge::Known(service) = knowledge
-            && let Err(error) = self.spare_leases(state, &service)
-        {
+        let recorded = match knowledge {
+            Knowledge::Known(service) => {
+                self.spare_leases(state, &service).and_then(|()| self.preempt_expiry(state)).and_then(|()| self.log_expiry(state))
+            }
+            _ => self.preempt_expiry(state),
+        };
+        if let Err(error) = recorded {
             tracing::debug!(%error, "cannot record what became of the leases that are due");
         }
         now_ms
@@ -367,7 +372,7 @@ impl Engine for Embedded {
     ) -> Result<Vec<Outcome>, EngineError> {
         let (outcomes, position) = self.shared.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
             let (id, mut ops) = (queue.incarnation, Vec::new());
-            let outcomes = q.modify(changes, (0..changes.len()).collect(), q.config.ordered, now_ms, fx, |change, extended| {
+            let outcomes = q.modify(changes, (0..changes.len()).collect(), now_ms, fx, |change, extended| {
                 let lease = (change.token.sequence, change.token.lease);
                 match (ops.last_mut(), extended) {
                     (Some(Op::Nack { leases, backoff, .. }), None) if *backoff == change.backoff => leases.push(lease),

@@ -135,8 +135,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// the later lease ends.
     ///
     /// With [`AckOrder::ByKey`], it removes no message before the earlier ones of its ordering key, unless the queue is exactly-once.
-    /// The outcome is [`Outcome::Retry`] for a valid lease that must wait for such a message. A late token is ignored if its message
-    /// must still follow one, unless that could make its message a dead letter.
+    /// Until those are gone, the message is not outstanding, and returns if one of them fails. A late token is ignored if its message
+    /// must still follow one.
     async fn acknowledge(
         &self,
         queue: &QueueRef,

@@ -50,7 +50,7 @@ use self::{
     topic_log::TopicLog,
 };
 use crate::broker::{
-    Demand, LeaseToken, QueueConfig, QueueStats,
+    Demand, KeyWindows, LeaseToken, QueueConfig, QueueStats,
     common::{fair_share::FairShare, grace::Grace},
 };
 pub(crate) use crate::broker::{SeqSet, common::bits};
@@ -61,6 +61,7 @@ pub use holdings::Holdings;
 use leasing::Pick;
 pub use location::Location;
 use ordering::Keys;
+pub use ordering::{EARLY_ACKS, Preempted, early_ack_deadline_ms};
 use packed::Packed;
 pub use packed::Packing;
 pub use peek::Seen;
@@ -168,6 +169,19 @@ pub struct Removed {
     /// (sequence, lease) pairs to remember for repeated exactly-once acks. The lease of a dead letter is 0, and that of a
     /// [postponed removal](late_acks) is [`late_acks::POSTPONED`].
     pub settled: Vec<(u64, u64)>,
+    /// (sequence, lease) pairs of messages that stay, because they were [acknowledged early](EARLY_ACKS).
+    pub early: Vec<(u64, u64)>,
+}
+
+impl Removed {
+    /// Takes the early acks, as the sequences of each lease number. They must be recorded before the removals.
+    pub fn take_early(&mut self) -> BTreeMap<u64, Vec<u64>> {
+        let mut by_lease: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for (sequence, lease) in std::mem::take(&mut self.early) {
+            by_lease.entry(lease).or_default().push(sequence);
+        }
+        by_lease
+    }
 }
 
 /// The part of a [`Demand`] that [`Queue::lease`] needs. It is unrelated to the memory budget.
@@ -181,6 +195,8 @@ pub struct Budget<'a> {
     pub fair_share: Option<FairShare>,
     pub max_per_line: Option<usize>,
     pub one_per_key: bool,
+    pub max_per_key: usize,
+    pub key_windows: KeyWindows,
     pub grace: &'a Grace,
     /// The lowest number that the lease may get.
     pub min_lease: u64,
@@ -201,6 +217,8 @@ impl<'a> Budget<'a> {
             fair_share: request.fair_share(),
             max_per_line: request.one_per_key.then_some(1).or(request.max_per_line),
             one_per_key: request.one_per_key,
+            max_per_key: request.key_limit().unwrap_or(usize::MAX),
+            key_windows: request.key_windows,
             grace: &request.grace,
             min_lease: 0,
         }
@@ -402,12 +420,12 @@ impl Queue {
 
     // ---- reading
 
-    /// The outstanding deliveries.
+    /// The outstanding deliveries, and the early acks.
     pub fn leases(&self) -> impl Iterator<Item = &Lease> {
         self.leases.iter()
     }
 
-    /// Whether every unacknowledged message is outstanding.
+    /// Whether every message of the backlog is outstanding or acknowledged early.
     pub fn is_all_leased(&self) -> bool {
         self.unacked.len() <= self.leases.len() as u64
     }
@@ -432,7 +450,7 @@ impl Queue {
             undelivered_messages: self.unacked.len(),
             backlog_bytes: self.unacked_bytes,
             oldest_unacked_ms,
-            outstanding_messages: self.leases.len() as u64,
+            outstanding_messages: self.leases.outstanding() as u64,
             delayed_messages: (self.delayed.len() + self.keys.blocked()) as u64 + self.packed.len() - self.packed.ready(),
             blocked_ordering_keys: self.keys.blocked() as u64,
             dead_letters: self.dead.len() as u64,

@@ -69,6 +69,12 @@ labels! {
             value: "A number from 1",
             effect: "[Limits](../using/pausing.md) the outstanding messages of all subscribers together.",
         }
+        MAX_OUTSTANDING_PER_KEY_LABEL {
+            name: "landline-max-outstanding-per-key",
+            holder: Subscription,
+            value: "A number from 1",
+            effect: "[Limits](../using/ordering.md#one-message-at-a-time) the outstanding messages of each ordering key.",
+        }
         PUSH_RATE_LABEL {
             name: "landline-push-rate",
             holder: Subscription,

@@ -5,7 +5,9 @@ mod rate;
 pub use self::rate::Rate;
 use super::delay::Delay;
 use crate::model::{
-    labels::{DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL, UNREAD_LABEL},
+    labels::{
+        DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, MAX_OUTSTANDING_PER_KEY_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL, UNREAD_LABEL,
+    },
     resource::Labels,
     text::clipped,
 };
@@ -15,6 +17,7 @@ use crate::model::{
 pub struct Controls {
     pub delay: Option<Delay>,
     pub max_outstanding: Option<u64>,
+    pub max_outstanding_per_key: Option<usize>,
     pub push_rate: Option<Rate>,
     pub is_paused: bool,
     /// Streams leave unread messages to their ack deadlines, whatever their library.
@@ -48,6 +51,7 @@ impl Controls {
             DELIVER_AT_LABEL if value.is_empty() => return Err(format!("{label} is empty, but must name an attribute")),
             DELIVER_AT_LABEL => self.delay = Some(Delay { attribute: value.to_lowercase() }),
             MAX_OUTSTANDING_LABEL => self.max_outstanding = Some(count()?.into()),
+            MAX_OUTSTANDING_PER_KEY_LABEL => self.max_outstanding_per_key = Some(count()? as usize),
             PUSH_RATE_LABEL => {
                 let expected = "a whole number from 1, optionally followed by -per-minute, -per-hour or -per-day";
                 self.push_rate = Some(Rate::parse(value).ok_or_else(|| invalid(expected))?);
@@ -75,6 +79,7 @@ mod tests {
         let invalid = [
             (DELIVER_AT_LABEL, ""),
             (MAX_OUTSTANDING_LABEL, "0"),
+            (MAX_OUTSTANDING_PER_KEY_LABEL, "one"),
             (PUSH_RATE_LABEL, "fast"),
             (PAUSED_LABEL, "yes"),
             (UNREAD_LABEL, "keep"),

@@ -21,7 +21,7 @@ use crate::{
     api::{grpc, rest},
     auth::Guard,
     broker::{
-        Backoff, Change, DeadlineChange, Effect, Engine, Expect, Kind, Session, Urgency,
+        AckOrder, Backoff, Change, DeadlineChange, Effect, Engine, Expect, Kind, Session, Urgency,
         conformance::{
             Shorthand, lease_request, ports,
             redis_process::{Redis, START_DEADLINE},
@@ -467,7 +467,13 @@ async fn record_fixture_freezes_its_store() {
     let (queue, session) = (queue_ref(&record::decode(&failing).unwrap()), Session::new(1));
     for _ in 0..5 {
         for leased in broker.leased(lease_request(&queue, &session, 2)).await.unwrap() {
-            let nack = DeadlineChange { token: leased.token, deadline_ms: 0, backoff: Backoff::None, max_life_ms: 0 };
+            let nack = DeadlineChange {
+                token: leased.token,
+                deadline_ms: 0,
+                backoff: Backoff::None,
+                max_life_ms: 0,
+                order: AckOrder::Any,
+            };
             broker.modify_deadlines(&queue, &[nack], Urgency::Now).await.unwrap();
         }
     }

@@ -43,7 +43,7 @@ pub(super) async fn peeked(viewer: &Viewer, peeked: &PeekedMessage, schedule: &S
         DeliveryState::Waiting => ("available", None),
         DeliveryState::InLine => ("waiting_for_ordering_key", None),
         DeliveryState::Delayed { until_ms } => ("in_backoff", Some(until_ms)),
-        DeliveryState::Leased { deadline_at_ms } => ("in_flight", Some(deadline_at_ms)),
+        DeliveryState::Leased { deadline_at_ms, .. } => ("in_flight", Some(deadline_at_ms)),
         DeliveryState::Dead => ("dead_letter", None),
     };
 

@@ -309,7 +309,7 @@ fn standing(standing: DeliveryState, now_ms: u64) -> String {
         DeliveryState::Waiting => "waiting".into(),
         DeliveryState::InLine => "waiting for its ordering key".into(),
         DeliveryState::Delayed { until_ms } => format!("in retry backoff for {}", until(until_ms)),
-        DeliveryState::Leased { deadline_at_ms } => format!("in flight, ack deadline in {}", until(deadline_at_ms)),
+        DeliveryState::Leased { deadline_at_ms, .. } => format!("in flight, ack deadline in {}", until(deadline_at_ms)),
         DeliveryState::Dead => "being forwarded to the dead-letter topic".into(),
     }
 }

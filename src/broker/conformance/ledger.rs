@@ -357,7 +357,13 @@ impl<B: Engine> Ledger<B> {
         keys.iter().for_each(|key| self.book.lock().takes_back.entry(*key).or_default().0 += 1);
         for _ in 0..if random.random_bool(0.2) { 2 } else { 1 } {
             let done = if failed {
-                let nack = |token| DeadlineChange { token, deadline_ms: 0, backoff: Backoff::Policy, max_life_ms: 0 };
+                let nack = |token| DeadlineChange {
+                    token,
+                    deadline_ms: 0,
+                    backoff: Backoff::Policy,
+                    max_life_ms: 0,
+                    order: AckOrder::Any,
+                };
                 let changes: Vec<_> = tokens.iter().copied().map(nack).collect();
                 broker.modify_deadlines(&self.queue, &changes, Urgency::Now).await.map(drop)
             } else {
@@ -403,7 +409,8 @@ impl<B: Engine> Ledger<B> {
 
     async fn extend(&self, broker: &Arc<B>, random: &mut StdRng) {
         let tokens = self.tokens(&self.pick(random));
-        let extend = |token| DeadlineChange { token, deadline_ms: 12_000, backoff: Backoff::Policy, max_life_ms: 0 };
+        let extend =
+            |token| DeadlineChange { token, deadline_ms: 12_000, backoff: Backoff::Policy, max_life_ms: 0, order: AckOrder::Any };
         let changes: Vec<_> = tokens.into_iter().map(extend).collect();
         let done = broker.modify_deadlines(&self.queue, &changes, Urgency::Now).await;
         assert!(matches!(done, Ok(_) | Err(EngineError::Unavailable(_))), "{done:?}");

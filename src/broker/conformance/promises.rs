@@ -29,7 +29,7 @@ macro_rules! tests {
             exactly_once_delivery_leaves_the_leases_of_a_key_where_one_fails,
             a_dead_letter_frees_its_key,
             a_dead_letter_that_can_not_be_forwarded_comes_back_into_its_key,
-            the_last_attempt_makes_a_dead_letter_though_it_expires_with_one_before_it,
+            an_expiry_behind_an_earlier_message_does_not_use_the_last_attempt,
             a_late_ack_ends_the_backoff_of_its_key,
             a_superseded_ack_frees_its_key_only_when_the_later_lease_ends,
             a_postponed_removal_revokes_no_later_message_of_its_key,
@@ -401,7 +401,7 @@ pub async fn a_dead_letter_that_can_not_be_forwarded_comes_back_into_its_key(rig
     assert_eq!(rig.texts(&queue, 5).await, ["k1"]);
 }
 
-pub async fn the_last_attempt_makes_a_dead_letter_though_it_expires_with_one_before_it(rigs: Rigs) {
+pub async fn an_expiry_behind_an_earlier_message_does_not_use_the_last_attempt(rigs: Rigs) {
     let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(2))).await;
     let session = rig.session(&queue);
@@ -410,8 +410,8 @@ pub async fn the_last_attempt_makes_a_dead_letter_though_it_expires_with_one_bef
     rig.modify(&queue, &leased[1..], 0).await;
     assert_eq!(rig.lease(&queue, &session, 10).await[0].delivery_attempt, 2);
     rig.pass(10_050);
-    assert_eq!(rig.texts(&queue, 10).await, ["k1"]);
-    assert_eq!(rig.broker.stats(&queue).await.unwrap().dead_letters, 1);
+    assert_eq!(rig.texts(&queue, 10).await, ["k1", "k2"]);
+    assert_eq!(rig.broker.stats(&queue).await.unwrap().dead_letters, 0);
 }
 
 pub async fn a_late_ack_ends_the_backoff_of_its_key(rigs: Rigs) {
@@ -1029,7 +1029,8 @@ pub async fn a_renewal_and_an_extension_keep_their_meaning_at_the_longest_life(r
     let leased = rig.pull(&queue, 2).await;
 
     let (deadline_ms, max_life_ms) = (60_000, 20_000);
-    let extension = DeadlineChange { token: leased[0].token, deadline_ms, max_life_ms, backoff: Backoff::Policy };
+    let extension =
+        DeadlineChange { token: leased[0].token, deadline_ms, max_life_ms, backoff: Backoff::Policy, order: AckOrder::Any };
     rig.broker.modify_deadlines(&queue, &[extension], Urgency::Now).await.unwrap();
     change_unread(&rig, &queue, &leased, UnreadAction::Renew(Renewal { deadline_ms, max_life_ms })).await;
 
@@ -1283,26 +1284,26 @@ async fn ack_in_order(rig: &Rig, queue: &QueueRef, leased: &[Leased], indexes: &
     rig.broker.acknowledge(queue, &tokens, AckOrder::ByKey, Urgency::Now).await.unwrap()
 }
 
-/// Ends the leases at one moment, so that each fails by itself.
+/// Ends the leases at one moment, so that none revokes another.
 async fn expire_together(rig: &Rig, queue: &QueueRef, leased: &[Leased]) {
     rig.modify(queue, leased, 1000).await;
     rig.pass(2000);
 }
 
 pub async fn an_ack_in_order_waits_for_the_earlier_messages_of_its_key(rigs: Rigs) {
-    use Outcome::{Done, Retry};
     let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("b1", "b")]).await;
     rig.publish_keyed(&[("a3", "a"), ("plain", ""), ("a4", "a"), ("a5", "a")]).await;
     let leased = rig.pull(&queue, 7).await;
 
-    assert_eq!(ack_in_order(&rig, &queue, &leased, &[1, 2, 3, 4]).await, [Retry, Done, Retry, Done]);
-    assert_eq!(ack_in_order(&rig, &queue, &leased, &[3, 0]).await, [Retry, Done]);
-    assert_eq!(ack_in_order(&rig, &queue, &leased, &[6, 3, 1, 0]).await, [Retry, Done, Done, Done]);
+    for (indexes, backlog) in [(&[1, 2, 3, 4][..], 5), (&[3, 0], 2), (&[6, 3, 1, 0], 2)] {
+        ack_in_order(&rig, &queue, &leased, indexes).await;
+        assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, backlog);
+    }
 
     rig.modify(&queue, &leased[5..6], 0).await;
-    assert_eq!(ack_in_order(&rig, &queue, &leased, &[6]).await, [Done]);
+    assert_eq!(ack_in_order(&rig, &queue, &leased, &[6]).await, [Outcome::Done]);
     assert_eq!(rig.texts(&queue, 7).await, ["a4", "a5"]);
 }
 
@@ -1353,13 +1354,14 @@ pub async fn a_message_that_is_always_acknowledged_late_is_no_dead_letter(rigs: 
     let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(5))).await;
     rig.publish_keyed(&[("bad", "a"), ("good", "a")]).await;
 
-    for attempt in 1..=4 {
+    for attempt in 1..=5 {
         let leased = rig.pull(&queue, 2).await;
         assert_eq!(leased.len(), 2, "attempt {attempt}");
         expire_together(&rig, &queue, &leased).await;
         ack_in_order(&rig, &queue, &leased, &[1]).await;
     }
-    assert_eq!(rig.texts(&queue, 2).await, ["bad"]);
+    let stats = rig.broker.stats(&queue).await.unwrap();
+    assert_eq!((stats.undelivered_messages, stats.dead_letters), (1, 1));
 }
 
 pub async fn an_ack_in_order_does_not_wait_for_a_returned_dead_letter(rigs: Rigs) {

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::broker::{
     AckOrder, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
-    queue::{Need, Removed},
+    queue::{EARLY_ACKS, Need, Removed, early_ack_deadline_ms},
 };
 
 impl Embedded {
@@ -37,9 +37,16 @@ impl Embedded {
                 }
             };
             let outcomes = order.settle(tokens, acknowledge);
-            let (sequences, settled) = (Ranges::new(removed.sequences), removed.settled);
-            let op = Op::Acknowledge { now_ms, queue: queue.incarnation, sequences, settled };
-            (outcomes, vec![(op, !may_defer)])
+
+            let (queue, deadline_at_ms) = (queue.incarnation, early_ack_deadline_ms(now_ms));
+            let early = removed.take_early().into_iter().map(|(lease, sequences)| {
+                (
+                    Op::Lease { now_ms, queue, lease, session: EARLY_ACKS, deadline_at_ms, sequences: Ranges::new(sequences) },
+                    false,
+                )
+            });
+            let op = Op::Acknowledge { now_ms, queue, sequences: Ranges::new(removed.sequences), settled: removed.settled };
+            (outcomes, early.chain([(op, !may_defer)]).collect())
         })?;
         if may_defer {
             self.shared.log.durable_soon(position).await?;

@@ -11,7 +11,7 @@ use std::{
 use super::{Clock, Embedded, timer};
 use crate::{
     broker::{
-        Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
+        AckOrder, Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
         engine::controls::{Controls, DuplicateFilter},
         queue::Need,
     },
@@ -72,7 +72,7 @@ impl Embedded {
         }
         let before = self.ack_order(queue, tokens).await?;
         let lost = tokens.iter().zip(&before).filter(|(token, state)| **state != Outcome::Invalid && filter(queue, token));
-        let nack = |token| DeadlineChange { token, deadline_ms: 0, backoff: Backoff::None, max_life_ms: 0 };
+        let nack = |token| DeadlineChange { token, deadline_ms: 0, backoff: Backoff::None, max_life_ms: 0, order: AckOrder::Any };
         let nacks: Vec<_> = lost.map(|(token, _)| nack(*token)).collect();
         if nacks.is_empty() {
             return Ok(None);

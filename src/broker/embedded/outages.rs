@@ -30,13 +30,20 @@ impl Shared {
                     queue.set_deadline(spared.token, deadline_at_ms);
                 }
             }
+        }
+        Ok(())
+    }
 
-            // After a crash, the outage begins at the time of the last record. These leases must be over by then.
-            if queue.first_due_deadline_ms(now_ms).is_some() && state.expiry_logged_ms != now_ms {
-                self.log.admit(AppendKind::Control)?;
-                self.record(&Op::Use { now_ms, queue: id }, false)?;
-                state.expiry_logged_ms = now_ms;
-            }
+    /// After a crash, the outage begins at the time of the last record. The leases that expire now must be over by then.
+    pub(super) fn log_expiry(&self, state: &mut State) -> Result<(), EngineError> {
+        let now_ms = state.now_ms;
+        let expires = |id: &u64| state.queues.get(id).is_some_and(|slot| slot.queue.first_due_deadline_ms(now_ms).is_some());
+        if state.expiry_logged_ms != now_ms
+            && let Some(queue) = state.due_queues(now_ms).into_iter().find(expires)
+        {
+            self.log.admit(AppendKind::Control)?;
+            self.record(&Op::Use { now_ms, queue }, false)?;
+            state.expiry_logged_ms = now_ms;
         }
         Ok(())
     }

@@ -439,7 +439,7 @@ impl State {
     }
 
     /// [`settle_effects`](Self::settle_effects), leaving it to the timer to announce dead letters.
-    fn settle_in_background(&mut self, queue: u64, fx: Effects) {
+    pub fn settle_in_background(&mut self, queue: u64, fx: Effects) {
         if let Some(slot) = self.queues.get_mut(&queue).filter(|_| fx.dead) {
             slot.queue.announce_dead();
         }

@@ -32,7 +32,7 @@ use crate::{
 /// Of a broker on disk: so small that tests fill several.
 pub const SEGMENT_BYTES: u32 = 256 << 10;
 
-conformance::suites! { #[cfg(test)] deduplication, deferral, fairness, outages, promises }
+conformance::suites! { #[cfg(test)] deduplication, deferral, fairness, key_windows, outages, promises }
 
 pub type Rig = conformance::Rig<Embedded>;
 

@@ -22,14 +22,25 @@ pub struct PeekRequest {
 pub enum DeliveryState {
     /// Anybody may get it.
     Waiting,
-    /// It waits for its turn in its ordering key.
+    /// It waits for an earlier message of its ordering key: to be delivered or, after an early ack, to be removed.
     InLine,
     /// Its backoff has not ended.
     Delayed { until_ms: u64 },
     /// A consumer has it, or had it until then and nobody was told yet.
-    Leased { deadline_at_ms: u64 },
+    Leased { deadline_at_ms: u64, began: LeaseStart },
     /// It waits to be forwarded to the dead-letter topic.
     Dead,
+}
+
+/// When and to whom a message was leased.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaseStart {
+    /// When the lease began.
+    pub at_ms: u64,
+    /// A later lease has a larger number.
+    pub lease: u64,
+    /// The low half of the session's ID.
+    pub session: u32,
 }
 
 /// A message as it lies in its queue.

@@ -14,6 +14,9 @@ use crate::{
 /// Engines group deadlines in spans of this length, so a lease can end this much late. `redis/lua/common.lua` has the same number.
 pub(crate) const SPAN_MS: u64 = 50;
 
+/// The most leased messages of a key, with [`KeyWindows::Always`]. `redis/lua/ordering.lua` has the same number.
+pub(crate) const MAX_KEY_WINDOW: usize = 1000;
+
 /// What a consumer asks for in one lease call.
 #[derive(Debug, Clone)]
 pub(crate) struct Demand {
@@ -37,6 +40,9 @@ pub(crate) struct Demand {
     pub max_per_line: Option<usize>,
     /// The call takes at most one message of each ordering key. It must not be combined with a shared window.
     pub one_per_key: bool,
+    /// Limits the messages of one ordering key that are outstanding or acknowledged early.
+    pub max_per_key: Option<usize>,
+    pub key_windows: KeyWindows,
     /// Tells which redeliveries this consumer should leave to others for now.
     pub grace: Arc<Grace>,
 }
@@ -46,10 +52,26 @@ impl Demand {
         self.mode != LeaseMode::Polling
     }
 
+    /// The most leased messages of any key.
+    pub(crate) fn key_limit(&self) -> Option<usize> {
+        self.max_per_key.into_iter().chain((self.key_windows == KeyWindows::Always).then_some(MAX_KEY_WINDOW)).min()
+    }
+
     pub(crate) fn fair_share(&self) -> Option<FairShare> {
         let window = self.shared_window.filter(|window| *window > 0)?;
         Some(FairShare::new(window, self.session.outstanding_messages()))
     }
+}
+
+/// After which failures an ordering key gets one message, and then more as they are acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyWindows {
+    Never,
+    /// A worker that crashes can take the acks of earlier messages with it. Those messages must then be delivered without the one
+    /// that causes the crash, or they would use up their attempts. The consumer's nacks must have [`AckOrder::Any`].
+    AfterExpiry,
+    /// Also limits each key to [`MAX_KEY_WINDOW`].
+    Always,
 }
 
 /// What an engine may assume about a consumer's next lease call.
@@ -97,10 +119,11 @@ pub(crate) enum Urgency {
     CanWait,
 }
 
-/// Whether an ack may overtake an unacknowledged message of its ordering key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AckOrder {
+/// Whether an ack or a nack may overtake an unacknowledged message of its ordering key. Exactly-once delivery ignores this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum AckOrder {
     Any,
+    /// An acknowledged message returns if an earlier one fails. The nack of a message that returns anyway uses no attempt.
     ByKey,
 }
 
@@ -144,6 +167,8 @@ pub struct DeadlineChange {
     pub backoff: Backoff,
     /// The lease ends at the latest this long after it was given; 0 sets no such bound.
     pub max_life_ms: u64,
+    /// The same for all changes of a call.
+    pub order: AckOrder,
 }
 
 /// A leased message whose time has not come.

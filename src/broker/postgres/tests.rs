@@ -51,7 +51,7 @@ use crate::{
 /// The second login role of a password rotation.
 const CREATE_GREEN: &str = "CREATE ROLE green LOGIN IN ROLE landline; ALTER ROLE green SET role = landline";
 
-conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run"] deduplication, deferral, fairness, outages, promises }
+conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run"] deduplication, deferral, fairness, key_windows, outages, promises }
 
 type Rig = conformance::Rig<Postgres>;
 

@@ -35,7 +35,7 @@ impl Queue {
         let held = |t: &&LeaseToken| self.dead.get(&t.sequence).is_some_and(|d| d.lease == t.lease);
         let sequences: Vec<u64> = tokens.iter().filter(held).map(|t| t.sequence).collect();
         let settled = sequences.iter().filter(|_| self.config.exactly_once).map(|sequence| (*sequence, 0)).collect();
-        Removed { sequences, settled }
+        Removed { sequences, settled, early: Vec::new() }
     }
 
     /// Puts dead letters back for another delivery.

@@ -64,7 +64,7 @@ impl Queue {
 
     /// When [`advance`](Self::advance) has something to do next, or a [removal is due](Self::due_removals).
     pub fn next_due_ms(&self) -> Option<u64> {
-        if self.late_acks.has_due() {
+        if self.late_acks.has_due() || !self.keys.with_removable_acks.is_empty() {
             return Some(0);
         }
 
@@ -80,6 +80,7 @@ impl Queue {
             self.expired_leases += u64::from(lease.deadline_at_ms >= self.counts_from_ms);
             self.take_lease(lease.sequence, fx);
             self.fail(lease, lease.deadline_at_ms, Backoff::Policy, fx);
+            self.shrink_window(&lease, true);
             self.pack(lease.sequence, false);
         }
     }

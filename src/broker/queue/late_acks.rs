@@ -60,15 +60,17 @@ impl Queue {
     /// Postpones a removal that a record or a checkpoint names.
     pub(super) fn postpone_removal(&mut self, sequence: u64) {
         self.late_acks.insert(sequence);
-        if self.slot(sequence).is_none() {
-            self.late_acks.lease_ended(sequence);
+        match self.slot(sequence) {
+            Some(slot) => self.note_first_ack(self.leases.get(slot).key),
+            None => self.late_acks.lease_ended(sequence),
         }
     }
 
-    /// The acknowledged messages whose later lease has ended. The engine must remove them before it leases again.
+    /// The acknowledged messages whose later lease has ended, and the early acks that wait for no other message. The engine must
+    /// remove them before it leases again.
     pub fn due_removals(&mut self) -> Vec<u64> {
         if !self.late_acks.has_due() {
-            return Vec::new();
+            return self.due_early_acks();
         }
 
         // A node of an earlier release may have leased a message again, or spilled it.
@@ -79,6 +81,6 @@ impl Queue {
                 self.late_acks.remove(sequence);
             }
         }
-        self.late_acks.due.iter().copied().collect()
+        self.late_acks.due.iter().copied().chain(self.due_early_acks()).collect()
     }
 }

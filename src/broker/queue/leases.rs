@@ -44,6 +44,8 @@ pub struct Leases {
     /// The slot of each leased sequence.
     slots: SeqMap<[u32; GROUP as usize]>,
     count: usize,
+    /// Those of them that are early acks.
+    acked_early: usize,
 }
 
 fn span_of(deadline_at_ms: u64) -> u64 {
@@ -53,6 +55,15 @@ fn span_of(deadline_at_ms: u64) -> u64 {
 impl Leases {
     pub fn len(&self) -> usize {
         self.count
+    }
+
+    pub fn acked_early(&self) -> usize {
+        self.acked_early
+    }
+
+    /// The leases that consumers hold.
+    pub fn outstanding(&self) -> usize {
+        self.count - self.acked_early
     }
 
     pub fn get(&self, slot: u32) -> &Lease {
@@ -77,6 +88,7 @@ impl Leases {
             }
         };
         self.count += 1;
+        self.acked_early += usize::from(lease.is_acked_early());
         self.link(slot);
         self.slots.entry(lease.sequence / GROUP).or_insert([NONE; GROUP as usize])[(lease.sequence % GROUP) as usize] = slot;
     }
@@ -92,6 +104,7 @@ impl Leases {
         }
         self.free.push(slot);
         self.count -= 1;
+        self.acked_early -= usize::from(lease.is_acked_early());
         if self.count == 0 && self.nodes.len() > KEEP {
             // Give the memory of a burst back.
             *self = Self::default();

@@ -15,7 +15,7 @@ impl Queue {
         if self.detached {
             return Vec::new();
         }
-        let room = budget.max_inflight.saturating_sub(self.leases.len() as u64);
+        let room = budget.max_inflight.saturating_sub(self.leases.outstanding() as u64);
         self.capped = room < budget.max_messages as u64;
         let mut pick = Pick {
             lease: self.next_lease_from(budget.min_lease),

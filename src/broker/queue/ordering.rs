@@ -9,17 +9,24 @@
 //! ones waits for them.
 
 mod deferred;
+mod early_acks;
+mod expiry;
 mod in_order;
 mod overflow;
 mod sleeping;
 mod stored;
+mod window;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::overflow::Overflow;
-use self::{overflow::Totals, sleeping::Sleeping};
+pub use self::{
+    early_acks::{EARLY_ACKS, early_ack_deadline_ms},
+    expiry::Preempted,
+};
+use self::{overflow::Totals, sleeping::Sleeping, window::Window};
 use super::{Effects, Lease, Pick, Place, Queue, SeqSet, bits::block_of};
 use crate::broker::queue::topic_log::TopicLog;
 use crate::broker::{DeliveryState, LeaseToken, Outcome};
@@ -43,7 +50,7 @@ enum Gap {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Key {
     owner: u64,
-    /// Outstanding messages, ascending.
+    /// Leased messages, ascending. That includes the early acks.
     out: VecDeque<u64>,
     /// Messages waiting for the key, ascending.
     line: VecDeque<u64>,
@@ -54,9 +61,12 @@ struct Key {
     gap: Gap,
     #[serde(skip)]
     overflow: Option<Box<Overflow>>,
-    /// The sequence that was leased last, unless a checkpoint was loaded since.
+    /// The sequence that was leased last, unless a checkpoint was loaded since and the key had no window.
     #[serde(skip)]
     last_leased: Option<u64>,
+    /// `None` unless a message has failed recently.
+    #[serde(skip)]
+    window: Option<Window>,
 }
 
 impl Key {
@@ -102,6 +112,8 @@ pub struct Keys {
     pub(super) deferred: BTreeSet<u64>,
     /// Further deferred keys, which are in none of the other fields.
     pub(super) sleeping: Sleeping,
+    /// The keys whose first early acks wait for no other message.
+    pub(super) with_removable_acks: BTreeSet<u64>,
 }
 
 /// 0 says that a key is not blocked, and stays.
@@ -253,10 +265,10 @@ impl Queue {
     /// Whether acknowledging each token would keep the order of its key: `Invalid` if it is not the current lease, `Retry` if an
     /// earlier message of the key is unacknowledged and not among the tokens. Changes nothing.
     pub fn ack_order(&self, tokens: &[LeaseToken]) -> Vec<Outcome> {
-        let included: HashSet<u64> = tokens.iter().filter(|t| self.current(**t).is_some()).map(|t| t.sequence).collect();
+        let included: HashSet<u64> = tokens.iter().filter(|t| self.outstanding(**t).is_some()).map(|t| t.sequence).collect();
         let mut first_left: HashMap<u64, Option<u64>> = HashMap::new();
         let outcome = |token: &LeaseToken| {
-            let Some(slot) = self.current(*token) else { return Outcome::Invalid };
+            let Some(slot) = self.outstanding(*token) else { return Outcome::Invalid };
             let key = self.leases.get(slot).key;
             let first = first_left.entry(key).or_insert_with(|| {
                 let state = self.keys.keys.get(&key)?;
@@ -287,6 +299,8 @@ impl Queue {
 
     /// Decides anew to whom a key's line is offered.
     pub(super) fn key_changed(&mut self, key: u64, fx: &mut Effects) {
+        self.note_first_ack(key);
+
         let Keys { keys, free, owned, blocked, sessions, deferred, .. } = &mut self.keys;
         let Some(state) = keys.get_mut(&key) else { return };
         if state.out.is_empty() {
@@ -399,10 +413,17 @@ impl Queue {
                 deferred.push(key);
                 continue;
             }
-            let turn = pick.per_key().min(pick.budget.max_per_line.unwrap_or(usize::MAX));
+            // The leased messages of a free key, if it has any, wait for the first one in its line.
+            let room = state.room(pick).max(usize::from(owner == NOBODY));
+            let turn = pick.per_key().min(pick.budget.max_per_line.unwrap_or(usize::MAX)).min(room);
+            let before = pick.picked.len();
             self.keys.keys.entry(key).and_modify(|state| state.offered_to = None);
-            self.lease_line(key, pick.picked.len().saturating_add(turn).min(total), topic, pick);
-            self.key_changed(key, fx);
+            self.lease_line(key, before.saturating_add(turn).min(total), topic, pick);
+
+            // A key without room is offered again when one of its leases ends.
+            if pick.picked.len() - before < room {
+                self.key_changed(key, fx);
+            }
         }
         pick.stalled |= stalled_before;
         for key in deferred.into_iter().rev() {
@@ -445,7 +466,7 @@ impl Queue {
         self.keys.rouse(key);
         let state = self.keys.keys.get(&key);
         let is_open = |s: &Key| s.first().is_none() && s.blocked_until_ms == 0 && s.owner == session && s.gap != Gap::Shared;
-        let open = state.is_none_or(|state| is_open(state) && state.out.len() < pick.per_key());
+        let open = state.is_none_or(|state| is_open(state) && state.out.len() < pick.per_key() && state.room(pick) > 0);
         if open {
             self.keys.start(key, session, sequence);
             return self.give(sequence, key, topic, pick);

@@ -1,7 +1,7 @@
 //! Looking at a queue's messages without touching them.
 
 use super::{Location, Place, Queue, bits::block_of, topic_log::TopicLog};
-use crate::broker::DeliveryState;
+use crate::broker::{DeliveryState, LeaseStart};
 
 /// A message as it lies in its queue.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +34,10 @@ impl Queue {
 
     fn standing(&self, sequence: u64, place: Option<Place>, topic: &TopicLog) -> DeliveryState {
         if let Some(slot) = self.slot(sequence) {
-            return DeliveryState::Leased { deadline_at_ms: self.leases.get(slot).deadline_at_ms };
+            let lease = self.leases.get(slot);
+            let began = LeaseStart { at_ms: lease.leased_at_ms, lease: lease.lease, session: lease.session as u32 };
+            let leased = DeliveryState::Leased { deadline_at_ms: lease.deadline_at_ms, began };
+            return if lease.is_acked_early() { DeliveryState::InLine } else { leased };
         }
         match place.or_else(|| self.schedule.wake_ms(sequence).map(Place::Delayed)) {
             Some(Place::Delayed(until_ms)) => DeliveryState::Delayed { until_ms },

@@ -7,7 +7,7 @@ use super::{
     seq_map::SeqMap,
     topic_log::TopicLog,
 };
-use crate::broker::{Backoff, DeadlineChange, LeaseToken, Outcome, engine::unread::mark_read};
+use crate::broker::{AckOrder, Backoff, DeadlineChange, LeaseToken, Outcome, engine::unread::mark_read};
 
 impl Queue {
     /// Removes one message permanently and adds it to `removed`. `now_ms` is only remembered.
@@ -31,7 +31,7 @@ impl Queue {
             return Outcome::Invalid;
         }
         if self.config.ordered && self.is_superseded(token) {
-            self.late_acks.insert(sequence);
+            self.postpone_removal(sequence);
             removed.settled.push((sequence, POSTPONED));
             return Outcome::Done;
         }
@@ -41,6 +41,7 @@ impl Queue {
         }
         self.remove(sequence, topic, fx);
         removed.sequences.push(sequence);
+        self.remove_early_acks(topic, &mut removed.sequences, fx);
         Outcome::Done
     }
 
@@ -89,23 +90,30 @@ impl Queue {
     /// Applies the changes at the indexes in `order`; the others are stale. `record` gets each extension with its new deadline,
     /// and each nack with `None`.
     ///
-    /// Nacks on an ordered queue need `latest_first`, because a nack revokes the later leases of its key without counting them.
+    /// A nack revokes the later leases of its key without counting them. So with [`AckOrder::ByKey`] the earliest message goes
+    /// first, and otherwise the latest.
     pub fn modify(
         &mut self,
         changes: &[DeadlineChange],
         mut order: Vec<usize>,
-        latest_first: bool,
         now_ms: u64,
         fx: &mut Effects,
         mut record: impl FnMut(&DeadlineChange, Option<u64>),
     ) -> Vec<Outcome> {
-        if latest_first {
-            order.sort_by_key(|index| std::cmp::Reverse(changes[*index].token.sequence));
+        let counts_every_nack = self.config.exactly_once || changes.iter().all(|change| change.order == AckOrder::Any);
+        if self.config.ordered && changes.iter().any(|change| change.deadline_ms == 0) {
+            let sequence = |index: &usize| changes[*index].token.sequence;
+            order.sort_by_key(|index| if counts_every_nack { u64::MAX - sequence(index) } else { sequence(index) });
         }
+
         let mut outcomes = vec![self.stale(); changes.len()];
         for index in order {
             let change = &changes[index];
             if change.deadline_ms == 0 {
+                let is_late = self.current(change.token).is_none();
+                if self.outstanding(change.token).is_none() && !(is_late && counts_every_nack) {
+                    continue;
+                }
                 // Recorded whatever its outcome, because even a late nack can count as a failed delivery.
                 record(change, None);
                 if self.nack(change.token, change.backoff, now_ms, fx) {
@@ -121,7 +129,7 @@ impl Queue {
 
     /// Applies a client's extension. Returns the new deadline, or `None` if the lease has ended.
     fn extend(&mut self, change: &DeadlineChange, now_ms: u64) -> Option<u64> {
-        let slot = self.current(change.token)?;
+        let slot = self.outstanding(change.token)?;
         let leased_at_ms = self.leases.get(slot).leased_at_ms;
         let bound = if change.max_life_ms == 0 { u64::MAX } else { leased_at_ms + change.max_life_ms };
         let deadline_at_ms = mark_read(leased_at_ms, bound.min(now_ms + change.deadline_ms));
@@ -143,6 +151,7 @@ impl Queue {
         let lease = *self.leases.get(slot);
         self.take_lease(token.sequence, fx);
         self.fail(lease, now_ms, backoff, fx);
+        self.shrink_window(&lease, false);
         self.retries.entry(token.sequence).and_modify(|retry| retry.nacked = token.lease);
         self.pack(token.sequence, true);
         true
@@ -166,8 +175,13 @@ impl Queue {
         retry.nacked == token.lease && retry.place != Place::Leased
     }
 
-    /// Gives a message back as if it had not been delivered; false when the lease is over.
+    /// Gives a message back as if it had not been delivered; false when the lease is over or acknowledged.
     pub fn release(&mut self, token: LeaseToken, fx: &mut Effects) -> bool {
+        self.outstanding(token).is_some() && self.replay_release(token, fx)
+    }
+
+    /// Also releases an early ack, which a node that does not know of those can have recorded.
+    pub fn replay_release(&mut self, token: LeaseToken, fx: &mut Effects) -> bool {
         let Some(slot) = self.current(token) else { return false };
         let lease = *self.leases.get(slot);
         self.take_lease(token.sequence, fx);
@@ -299,10 +313,15 @@ impl Queue {
     /// Takes a message out for good, wherever it is.
     pub(super) fn remove(&mut self, sequence: u64, topic: &TopicLog, fx: &mut Effects) {
         let lease = self.withdraw(sequence, topic, fx);
-        self.late_acks.remove(sequence);
-        if !self.retries.is_empty() {
-            self.retries.remove(&sequence);
+        let retry = if self.retries.is_empty() { None } else { self.retries.remove(&sequence) };
+        match (lease, retry) {
+            (Some(lease), _) if lease.key != 0 => self.advance_window(lease.key),
+            (None, Some(Retry { place: Place::Line, failures: 1.., nacked: 0, .. })) if !self.late_acks.contains(sequence) => {
+                self.restore_window(topic.key(sequence));
+            }
+            _ => {}
         }
+        self.late_acks.remove(sequence);
         if self.unacked.remove(sequence) {
             let length = lease.map(|lease| lease.length).or_else(|| Some(topic.entry(sequence)?.location.length));
             self.count_bytes(block_of(sequence), length.map(|length| -i64::from(length)), topic);

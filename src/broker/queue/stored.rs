@@ -45,6 +45,7 @@ impl Queue {
         let mut leases: Vec<Lease> = self.leases.iter().copied().collect();
         leases.sort_unstable_by_key(|lease| lease.sequence);
         let postponed = self.late_acks.iter().map(|sequence| (0, sequence, POSTPONED));
+        let windows = self.keys.store_windows().into_iter().map(|(key, window)| (0, key, window));
         let settled = self.settled_order.iter().filter_map(|(at, s)| Some((*at, *s, *self.settled.get(s)?)));
         StoredQueue {
             detached: self.detached,
@@ -62,7 +63,7 @@ impl Queue {
             next_lease: self.next_lease,
             barrier: self.barrier,
             active_ms: self.active_ms,
-            settled: postponed.chain(settled).collect(),
+            settled: postponed.chain(windows).chain(settled).collect(),
         }
     }
 
@@ -100,11 +101,16 @@ impl Queue {
             ..Self::starting_at(config, stored.cursor)
         };
         queue.load_deferred(deferred);
-        for lease in stored.leases {
-            queue.leases.insert(lease);
+        for lease in &stored.leases {
+            queue.leases.insert(*lease);
         }
         for (at_ms, sequence, lease) in stored.settled {
-            queue.remember_settled(sequence, lease, at_ms);
+            if !queue.keys.load_window(sequence, lease) {
+                queue.remember_settled(sequence, lease, at_ms);
+            }
+        }
+        for lease in stored.leases.iter().filter(|lease| lease.is_acked_early()) {
+            queue.note_first_ack(lease.key);
         }
         for sequence in stored.ready {
             queue.make_ready(sequence, false);

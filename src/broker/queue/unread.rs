@@ -19,7 +19,7 @@ impl Queue {
         fx: &mut Effects,
         record: impl FnOnce(Option<u64>),
     ) -> LeaseState {
-        let Some(slot) = self.current(token) else { return LeaseState::Ended };
+        let Some(slot) = self.outstanding(token) else { return LeaseState::Ended };
         let lease = *self.leases.get(slot);
         if lease.is_read() {
             return LeaseState::Read;

@@ -49,7 +49,7 @@ use crate::{
 };
 
 conformance::suites! {
-    #[ignore = "needs Redis; run tests/run"] deduplication, deferral, fairness, outages, promises;
+    #[ignore = "needs Redis; run tests/run"] deduplication, deferral, fairness, key_windows, outages, promises;
     then verifying::assert_databases_intact
 }
 

@@ -87,7 +87,7 @@ async fn from_broker(broker: &dyn Engine, name: &str) -> Result<String, EngineEr
             DeliveryState::Waiting => "available".to_owned(),
             DeliveryState::InLine => "queued behind its ordering key".to_owned(),
             DeliveryState::Delayed { until_ms } => format!("in backoff, {} s left", until_ms.saturating_sub(now_ms) / 1000),
-            DeliveryState::Leased { deadline_at_ms } => {
+            DeliveryState::Leased { deadline_at_ms, .. } => {
                 format!("in flight, {} s left", deadline_at_ms.saturating_sub(now_ms) / 1000)
             }
             DeliveryState::Dead => "waiting for the dead-letter topic".to_owned(),

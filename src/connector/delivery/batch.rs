@@ -8,7 +8,7 @@ use super::{
     subscription_state::SubscriptionState,
 };
 use crate::{
-    broker::{Backoff, DeadLetter, DeadlineChange, Deferral, Leased},
+    broker::{AckOrder, Backoff, DeadLetter, DeadlineChange, Deferral, Leased},
     budget::Permit,
 };
 
@@ -148,7 +148,9 @@ impl LeaseBatch {
                 Verdict::Release | Verdict::Defer { .. } if is_dead_letter => {}
                 Verdict::Ack => decided.acks.push(token),
                 Verdict::Forwarded => decided.forwarded.push(token),
-                Verdict::Nack(backoff) => decided.nacks.push(DeadlineChange { token, deadline_ms: 0, backoff, max_life_ms: 0 }),
+                Verdict::Nack(backoff) => {
+                    decided.nacks.push(DeadlineChange { token, deadline_ms: 0, backoff, max_life_ms: 0, order: AckOrder::Any })
+                }
                 Verdict::Release => decided.releases.push(token),
                 Verdict::Defer { until_ms } => decided.deferrals.push(Deferral { token, until_ms }),
             }

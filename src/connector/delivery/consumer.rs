@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Demand, EngineError, LeaseMode, Session,
+        AckOrder, Demand, EngineError, KeyWindows, LeaseMode, Session,
         common::grace::{self, Grace},
         engine::room::{Fetched, Room},
         next_node_session_id, next_session_id,
@@ -263,6 +263,14 @@ impl Consumer {
         let role = self.profile.role;
         let controls = &entry.controls;
         let may_defer = || controls.delay.is_some() || (self.is_ordered && delivery.resources.encryption.has_begun());
+        let key_windows = match delivery.ack_order(entry) {
+            // Other recipients never pass a failed message, so a failure repeats nothing.
+            _ if !role.is_subscriber() => KeyWindows::Never,
+            AckOrder::ByKey => KeyWindows::Always,
+            AckOrder::Any if entry.subscription.dead_letter_policy.is_some() => KeyWindows::AfterExpiry,
+            AckOrder::Any => KeyWindows::Never,
+        };
+
         Demand {
             queue: self.state.queue.clone(),
             session: self.session.clone(),
@@ -276,6 +284,8 @@ impl Consumer {
             shared_window: self.shared_window,
             max_per_line: controls.delay.as_ref().and_then(|_| self.state.line_limit.get()),
             one_per_key: self.is_ordered && self.recipient == Recipient::Endpoint,
+            max_per_key: controls.max_outstanding_per_key.filter(|_| role.delivers()),
+            key_windows,
             grace: self.grace.clone(),
         }
     }

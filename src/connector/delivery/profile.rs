@@ -66,6 +66,11 @@ impl ConsumerRole {
         matches!(self, Self::Deliver(_))
     }
 
+    /// Whether the messages go to a client, which acknowledges them.
+    pub fn is_subscriber(self) -> bool {
+        matches!(self, Self::Deliver(DeliveryType::Pull | DeliveryType::StreamingPull))
+    }
+
     pub fn defers(self) -> bool {
         matches!(self, Self::Deliver(_) | Self::ReadAhead)
     }

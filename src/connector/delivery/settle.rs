@@ -1,6 +1,5 @@
 //! Acknowledge and ModifyAckDeadline, by unary calls and on streams.
 
-pub(in crate::connector) mod in_order;
 pub(crate) mod lane;
 mod outstanding;
 pub(crate) mod urgency;
@@ -14,7 +13,7 @@ use super::{
     traces::end_settling,
 };
 use crate::{
-    broker::{DeadlineChange, EngineError, LeaseToken, Outcome},
+    broker::{AckOrder, DeadlineChange, EngineError, LeaseToken, Outcome},
     connector::{AckFailure, ConnectorError, Scope, SubscriptionEntry},
     model::{SubscriptionName, meter::add, text::clipped},
     rules::lease,
@@ -83,10 +82,14 @@ impl Delivery {
         ack_ids: &[String],
     ) -> Result<Vec<Outcome>, ConnectorError> {
         let read = self.read(entry, state, ack_ids)?;
-        let in_order = self.options.redeliver_acked_successors
-            && entry.subscription.enable_message_ordering
-            && !entry.subscription.enable_exactly_once_delivery;
-        let outcomes = if in_order { state.in_order.acknowledge(read.tokens).await } else { state.acks.run(read.tokens).await };
+        if entry.subscription.enable_message_ordering
+            && let Some(lease) = read.tokens.iter().map(|token| token.lease).min()
+        {
+            state.activity.acked_lease(lease, self.broker.now_ms());
+        }
+
+        let lane = if self.ack_order(entry) == AckOrder::ByKey { &state.acks_by_key } else { &state.acks };
+        let outcomes = lane.run(read.tokens).await;
         let outcomes = merge(self.known(entry, outcomes)?, &read.invalid, ack_ids);
         state.count_acks(&outcomes);
         Ok(outcomes)
@@ -136,6 +139,7 @@ impl Delivery {
             deadline_ms: deadline_ms(index),
             backoff: self.options.nack_backoff(),
             max_life_ms: self.max_lease_life_ms(),
+            order: self.ack_order(entry),
         };
         let changes: Vec<_> = read.tokens.into_iter().zip(valid).map(change).collect();
         let nacks: Vec<bool> = changes.iter().map(|change| change.deadline_ms == 0).collect();
@@ -151,6 +155,13 @@ impl Delivery {
         state.meter.settled(&state.meter.extended, &extended);
         add(&state.meter.refused, read.invalid.len() as u64);
         Ok(merge(outcomes, &read.invalid, ack_ids))
+    }
+
+    /// The order that the acks and nacks of a subscription's clients keep.
+    pub(super) fn ack_order(&self, entry: &SubscriptionEntry) -> AckOrder {
+        let subscription = &entry.subscription;
+        let repeats_acked = self.options.redeliver_acked_successors && !subscription.enable_exactly_once_delivery;
+        if repeats_acked && subscription.enable_message_ordering { AckOrder::ByKey } else { AckOrder::Any }
     }
 
     /// The longest life of one lease, milliseconds; 0 is without bound.

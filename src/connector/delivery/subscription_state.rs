@@ -17,7 +17,6 @@ use super::{
     delay::LineLimit,
     profile::{ConsumerRole, Profile},
     settle::{
-        in_order::InOrder,
         lane::{Acks, Changes, Lane},
         urgency::IdleConsumers,
     },
@@ -60,7 +59,7 @@ pub(crate) struct SubscriptionState {
     pub(super) has_encrypted_messages: AtomicBool,
     pub(super) signer: Signer,
     pub(super) acks: Arc<Lane<Acks>>,
-    pub(super) in_order: Arc<InOrder>,
+    pub(super) acks_by_key: Arc<Lane<Acks>>,
     pub(super) changes: Arc<Lane<Changes>>,
     pub(super) idle: Arc<IdleConsumers>,
     pub(super) unwritten: Unwritten,
@@ -121,7 +120,7 @@ impl Delivery {
             activity: self.observer.activity(queue),
             usage: self.observer.uses.of(queue.incarnation, self.broker.now_ms()),
             acks: Lane::new(Acks(AckOrder::Any), self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
-            in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone(), idle.clone()),
+            acks_by_key: Lane::new(Acks(AckOrder::ByKey), self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
             changes: Lane::new(Changes, self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
             idle,
         });

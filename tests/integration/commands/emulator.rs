@@ -525,11 +525,15 @@ async fn later_messages_of_an_ordering_key_follow_a_redelivery_or_a_duplicate() 
     let received = api.pull(&subscription, 2).await;
     api.ack(&subscription, &received[1..]).await;
     api.nack(&subscription, &received[..1]).await;
+    for expected in ["one", "two"] {
+        assert_eq!(api.take(&subscription).await.text(), expected);
+    }
+
+    api.publish(&topic, ["three", "four"].map(|text| message(text).key("key"))).await;
     emulator.fault(json!({ "duplicate": true })).await;
-    for _ in 0..2 {
-        let received = api.pull(&subscription, 2).await;
-        assert_eq!(texts(&received), ["one", "two"]);
-        api.ack(&subscription, &received).await;
+    api.ack(&subscription, &api.pull(&subscription, 2).await).await;
+    for expected in ["three", "four"] {
+        assert_eq!(api.take(&subscription).await.text(), expected);
     }
     api.assert_drained(&topic, &subscription).await;
 }

@@ -272,8 +272,8 @@ impl Audit {
         if (attempt > 0) != (rules.attempts > 0) || attempt > rules.attempts {
             wrong.push((Rule::Leases, format!("came with attempt {attempt} of {}", rules.attempts), Excuse::None));
         }
-        // What is only taken back behind an earlier message of its key does not count.
-        let least = (fate.last_attempt + i32::from(!rules.takes_back())).max(fate.confirmed_nacks + 1);
+        // What is taken back or expires behind an earlier message of its key does not count.
+        let least = (fate.last_attempt + i32::from(!rules.ordered)).max(fate.confirmed_nacks + 1);
         if attempt > 0 && sure && attempt < least {
             of_lease.push(format!("came after attempt {} and {} confirmed nacks", fate.last_attempt, fate.confirmed_nacks));
         }

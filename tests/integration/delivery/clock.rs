@@ -102,6 +102,7 @@ async fn a_clock_that_is_set_back_neither_lengthens_leases_nor_turns_time_around
     let again = stream.message().await;
     assert_eq!(again.text(), "m1");
     assert_not_before(since, 9.9, "the lease of 10 s");
+    stream.ack(&again);
     let second = stream.message().await;
     assert_eq!(second.text(), "m2");
     let time = |received: &Received| {

@@ -38,7 +38,7 @@ async fn a_nack_on_a_stream_costs_two_journal_commits(backend: Backend) {
         let before = commits();
         for _ in 0..6 {
             api.nack(&subscription, &held).await;
-            held = stream.messages(3).await;
+            held = stream.messages(if ordered { 1 } else { 3 }).await;
         }
         // The grace periods of a batch can end a moment apart, which costs one more lease.
         assert!(commits() - before <= 6 * 3, "{} commits", commits() - before);

@@ -27,7 +27,8 @@ for_every_backend!(
     a_redelivery_undoes_no_exactly_once_ack,
     a_redelivery_of_unacked_messages_omits_acknowledged_successors,
     a_worker_that_is_always_late_finishes_its_key,
-    a_waiting_ack_outlasts_its_deadline_without_a_failure,
+    an_early_ack_outlasts_its_deadline_without_a_failure,
+    a_label_limits_a_key_to_one_message,
     a_dead_letter_frees_its_key,
     a_backoff_holds_only_its_key,
     a_busy_key_leaves_room_on_its_stream,
@@ -40,6 +41,7 @@ for_every_backend!(
 for_durable_backends!(
     #[before_commit(Embedded, Postgres)]
     order_survives_a_crash,
+    an_early_ack_and_a_window_survive_a_crash,
     a_key_waits_for_what_a_dead_session_holds,
 );
 
@@ -138,8 +140,9 @@ async fn a_redelivery_includes_acknowledged_successors(backend: Backend) {
         api.ack(&subscription, [&first[0], &first[2]]).await;
         api.nack(&subscription, [&first[1]]).await;
         api.ack(&subscription, [&first[3]]).await;
-        let second = api.pull(&subscription, 3).await;
-        assert_eq!(texts(&second), ["2", "3", "4"]);
+        assert_eq!(api.take(&subscription).await.text(), "2");
+        let second = api.pull(&subscription, 2).await;
+        assert_eq!(texts(&second), ["3", "4"]);
 
         for received in second.iter().rev() {
             api.ack(&subscription, [received]).await;
@@ -181,40 +184,83 @@ async fn a_worker_that_is_always_late_finishes_its_key(backend: Backend) {
         let (topic, subscription) = api.pair_with(|s| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 600)).await;
         api.publish(&topic, ["1", "2", "3"].map(|text| message(text).key("k"))).await;
 
-        let first = api.pull(&subscription, 2).await;
-        api.extend(&subscription, &first, 1).await;
-        fixture.advance(Duration::from_secs(2)).await;
-        let second = api.pull(&subscription, 2).await;
-        assert_eq!(texts(&second), ["1", "2"]);
+        for expected in ["1", "2"] {
+            let first = api.pull(&subscription, 1).await;
+            api.extend(&subscription, &first, 1).await;
+            fixture.advance(Duration::from_secs(2)).await;
+            let second = api.pull(&subscription, 1).await;
+            assert_eq!([texts(&first), texts(&second)], [[expected]; 2]);
 
-        api.ack(&subscription, &first).await;
-        api.extend(&subscription, &second, 1).await;
-        fixture.advance(Duration::from_secs(2)).await;
+            api.ack(&subscription, &first).await;
+            api.extend(&subscription, &second, 1).await;
+            fixture.advance(Duration::from_secs(2)).await;
+        }
         assert_eq!(api.take(&subscription).await.text(), "3");
     }
 }
 
-/// The node renews the lease of a waiting ack on the real clock.
-async fn a_waiting_ack_outlasts_its_deadline_without_a_failure(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+async fn an_early_ack_outlasts_its_deadline_without_a_failure(backend: Backend) {
+    let fixture = Fixture::start_held(backend, &[]).await;
     let api = fixture.api().await;
     let dead = api.create_topic("dead").await;
     let (topic, subscription) = api
         .pair_with(|s| {
             ordered(s);
-            s.ack_deadline_seconds = 600;
             s.dead_letter_policy = Some(DeadLetterPolicy { dead_letter_topic: dead.clone(), max_delivery_attempts: 5 });
         })
         .await;
     api.publish(&topic, ["slow", "quick"].map(|text| message(text).key("k"))).await;
 
     let first = api.pull(&subscription, 2).await;
-    api.extend(&subscription, &first, 4).await;
+    api.extend(&subscription, &first[..1], 600).await;
     api.ack(&subscription, &first[1..]).await;
+    fixture.advance(Duration::from_secs(300)).await;
+    api.nack(&subscription, &first[..1]).await;
 
-    let second = api.pull(&subscription, 2).await;
-    let attempts: Vec<_> = second.iter().map(|r| (r.text(), r.delivery_attempt)).collect();
-    assert_eq!(attempts, [("slow", 2), ("quick", 1)]);
+    for expected in [("slow", 2), ("quick", 1)] {
+        let received = api.take(&subscription).await;
+        assert_eq!((received.text(), received.delivery_attempt), expected);
+    }
+}
+
+async fn a_label_limits_a_key_to_one_message(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api
+        .pair_with(|s| {
+            ordered(s);
+            s.labels.insert("landline-max-outstanding-per-key".into(), "1".into());
+        })
+        .await;
+    let mut stream = api.stream(&subscription).await;
+
+    // A waiting stream can get messages inside their publish.
+    api.publish(&topic, [message("ready")]).await;
+    stream.message().await;
+    api.publish(&topic, ["1", "2", "3"].map(|text| message(text).key("k"))).await;
+
+    for (expected, fails) in [("1", false), ("2", true), ("2", false), ("3", false)] {
+        let received = stream.message().await;
+        api.publish(&topic, [message("no key")]).await;
+        assert_eq!([received.text(), stream.message().await.text()], [expected, "no key"]);
+        if fails { stream.nack(&received) } else { stream.ack(&received) }
+    }
+}
+
+async fn an_early_ack_and_a_window_survive_a_crash(backend: Backend) {
+    let mut fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api.pair_with(ordered).await;
+    api.publish(&topic, (0..10).map(|n| message(n.to_string()).key("k"))).await;
+    api.nack(&subscription, &api.pull(&subscription, 10).await[..1]).await;
+    assert_eq!(api.take(&subscription).await.text(), "0");
+    let window = api.pull(&subscription, 2).await;
+    api.ack(&subscription, &window[1..]).await;
+
+    fixture.crash_and_restart();
+    let api = fixture.api_of_node(0, &api).await;
+    api.ack(&subscription, &window[..1]).await;
+    assert_eq!(texts(&api.pull_once(&subscription, 10).await), ["3", "4", "5", "6"]);
 }
 
 /// After five nacks a message is dead-lettered with its ordering key, and the next message of that key is delivered.
@@ -355,8 +401,8 @@ async fn an_exactly_once_delivery_outlives_the_nack_of_another_of_its_key(backen
     api.assert_drained(&topic, &subscription).await;
 }
 
-/// Order, retry policy and dead letters together: a failing head is delivered five times, its followers come back each time
-/// without an attempt counted, and go on when the head is gone.
+/// Order, retry policy and dead letters together: a failing head is delivered five times, and its followers use no attempt
+/// and go on when the head is gone.
 async fn a_failing_message_takes_its_key_with_it_and_is_counted_alone(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
@@ -373,14 +419,17 @@ async fn a_failing_message_takes_its_key_with_it_and_is_counted_alone(backend: B
         .await;
     api.publish(&topic, ["bad", "good1", "good2"].map(|m| message(m).key("k"))).await;
     let mut stream = api.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
-    for attempt in 1..=5 {
-        let received = stream.messages(3).await;
-        let got: Vec<_> = received.iter().map(|r| (r.text(), r.delivery_attempt)).collect();
-        assert_eq!(got, [("bad", attempt), ("good1", 1), ("good2", 1)]);
-        if attempt == 5 {
-            api.ack(&subscription, &received[1..]).await;
-        }
-        api.nack(&subscription, &received[..1]).await;
+    let mut received = stream.messages(3).await;
+    for attempt in 2..=5 {
+        api.nack(&subscription, &received).await;
+        received = stream.messages(1).await;
+        assert_eq!((received[0].text(), received[0].delivery_attempt), ("bad", attempt));
+    }
+    api.nack(&subscription, &received).await;
+    for expected in ["good1", "good2"] {
+        let received = stream.message().await;
+        assert_eq!((received.text(), received.delivery_attempt), (expected, 1));
+        api.ack(&subscription, [&received]).await;
     }
     drop(stream);
     let buried = api.take(&graveyard).await;

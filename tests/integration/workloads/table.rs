@@ -1,21 +1,14 @@
 //! The workloads. They cover each value of each input and the risky pairs, not every combination.
 
 use super::{
-    bounds::Bound,
     worker::MAX_BATCH,
     workload::{
         Delivery::{Pull, Push, Stream},
         Handler::{AcksOutOfOrder, Crashes, Fails, Hangs, RejectsOne},
-        KnownFault, Outcome, Workload,
+        Outcome, Workload,
     },
 };
 use crate::fixture::sized;
-
-const REPEATS_USE_ATTEMPTS: KnownFault =
-    KnownFault { name: "repeats make acknowledged messages dead letters", breaks: &[Bound::Runs, Bound::DeadLetters] };
-const ACKS_FILL_LIMIT: KnownFault = KnownFault { name: "waiting acks stop other keys", breaks: &[Bound::OtherKeys] };
-const ACKS_CRAWL: KnownFault = KnownFault { name: "waiting acks crawl across nodes", breaks: &[Bound::KeyContinues] };
-const CRASH_TAKES_KEY: KnownFault = KnownFault { name: "a crash dead-letters its whole key", breaks: &[Bound::DeadLetters] };
 
 pub fn rows() -> Vec<Workload> {
     let row = Workload::new;
@@ -33,15 +26,15 @@ pub fn rows() -> Vec<Workload> {
         row(Pull, Fails(25), short).ordered(4).retry_policy().dead_letters(),
         row(Pull, RejectsOne, short).ordered(5).dead_letters().two_nodes(),
         row(Pull, AcksOutOfOrder, long).ordered(100),
-        // Ordered, with known faults
-        row(Pull, Fails(10), long).ordered(long).dead_letters().known_fault(REPEATS_USE_ATTEMPTS),
-        row(Pull, Hangs, short).ordered(10).limit(10).known_fault(ACKS_FILL_LIMIT),
+        // Ordered, with long keys
+        row(Pull, Fails(10), long).ordered(long).dead_letters(),
+        row(Stream, Fails(25), long).ordered(long).two_nodes(),
+        row(Pull, Hangs, short).ordered(10).limit(10),
         // A limit below eight reserves nothing for other keys. `Trial::is_full_of_acks` needs the second key to be short.
-        row(Stream, Hangs, 12).ordered(7).limit(7).known_fault(ACKS_FILL_LIMIT),
-        // A whole batch crawls for two minutes, so a slow machine cannot hide the fault.
-        row(Pull, AcksOutOfOrder, MAX_BATCH + 10).ordered(MAX_BATCH + 10).two_nodes().known_fault(ACKS_CRAWL),
-        row(Pull, Crashes, short).ordered(10).dead_letters().known_fault(CRASH_TAKES_KEY),
-        row(Pull, Crashes, short).ordered(10).exactly_once().dead_letters().two_nodes().known_fault(CRASH_TAKES_KEY),
+        row(Stream, Hangs, 12).ordered(7).limit(7),
+        row(Pull, AcksOutOfOrder, MAX_BATCH + 10).ordered(MAX_BATCH + 10).two_nodes(),
+        row(Pull, Crashes, short).ordered(10).dead_letters(),
+        row(Pull, Crashes, short).ordered(10).exactly_once().dead_letters().two_nodes(),
         // Exactly-once
         row(Stream, Fails(25), short).exactly_once().retry_policy().dead_letters().two_nodes(),
         row(Pull, Fails(10), long).ordered(long).exactly_once().dead_letters(),

@@ -8,7 +8,7 @@ use crate::broker::{
         log::{Location, LogError},
         op::Op,
     },
-    queue::{Effects, Need, Queue, Removed, TRANSFER, bits::block_of, topic_log::TopicLog},
+    queue::{EARLY_ACKS, Effects, Need, Queue, Removed, TRANSFER, bits::block_of, topic_log::TopicLog},
 };
 
 /// Lease numbers that are skipped after a restart, so that numbers whose records were lost with the power are not given out
@@ -44,6 +44,9 @@ impl State {
             Op::Lease { now_ms, queue, lease: TRANSFER, session, deadline_at_ms: from, .. } => {
                 self.replay_on(queue, Need::Nothing, now_ms, |q, _, fx| _ = q.transfer(from, session, fx))?;
             }
+            Op::Lease { now_ms, queue, session: EARLY_ACKS, sequences, .. } => {
+                self.replay_on(queue, Need::Nothing, now_ms, |q, _, fx| q.replay_early_acks(sequences.iter(), now_ms, fx))?;
+            }
             Op::Lease { now_ms, queue, lease, session, deadline_at_ms, sequences } => {
                 let sequences: Vec<u64> = sequences.iter().collect();
                 // Block by block: the backlog of a blocked key may lie between two of the messages, and must not be loaded at once.
@@ -54,7 +57,7 @@ impl State {
                 }
             }
             Op::Acknowledge { now_ms, queue, sequences, settled } => {
-                let removed = Removed { sequences: sequences.iter().collect(), settled };
+                let removed = Removed { sequences: sequences.iter().collect(), settled, early: Vec::new() };
                 let need = Need::Settle(&removed.sequences);
                 self.replay_on(queue, need, now_ms, |q, log, fx| q.apply_removal(log, &removed, now_ms, fx))?;
             }
@@ -70,7 +73,7 @@ impl State {
             })?,
             Op::Release { now_ms, queue, leases } => self.replay_on(queue, Need::Nothing, now_ms, |q, _, fx| {
                 for (sequence, lease) in leases {
-                    q.release(token(sequence, lease), fx);
+                    q.replay_release(token(sequence, lease), fx);
                 }
             })?,
             Op::Defer { now_ms, queue, messages } => self.replay_on(queue, Need::Nothing, now_ms, |q, _, fx| {

@@ -61,6 +61,27 @@ async fn a_publish_that_ends_after_its_topic_wakes_who_waits() {
 }
 
 #[tokio::test]
+async fn a_checkpoint_keeps_a_keys_window_and_that_its_later_messages_must_follow() {
+    use crate::broker::{AckOrder, Demand, KeyWindows, Urgency};
+
+    let folder = tempfile::tempdir().unwrap();
+    let mut rig = Rig::on_disk(folder.path()).await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    rig.publish_keyed(&[("1", "k"), ("2", "k"), ("3", "k"), ("4", "k")]).await;
+    let late = conformance::tokens(&rig.pull(&queue, 4).await);
+    rig.pass(11_000);
+    rig.ack(&queue, &rig.pull(&queue, 1).await).await;
+
+    rig.checkpoint();
+    let rig = rig.restart(folder.path());
+    rig.broker.acknowledge(&queue, &late, AckOrder::ByKey, Urgency::Now).await.unwrap();
+
+    let demand = Demand { key_windows: KeyWindows::Always, ..conformance::lease_request(&queue, &rig.session(&queue), 10) };
+    let leased = conformance::Shorthand::leased(&*rig.broker, demand).await.unwrap();
+    assert_eq!(leased.iter().map(conformance::text).collect::<Vec<_>>(), ["2", "3"]);
+}
+
+#[tokio::test]
 async fn a_late_nack_of_a_revoked_lease_still_counts_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let mut rig = Rig::on_disk(folder.path()).await;
@@ -72,7 +93,7 @@ async fn a_late_nack_of_a_revoked_lease_still_counts_after_a_restart() {
     rig.modify(&queue, &first[1..], 0).await;
     let rig = rig.restart(folder.path());
     rig.pass(10_050);
-    assert_eq!(rig.pull(&queue, 2).await.iter().map(|leased| leased.delivery_attempt).collect::<Vec<_>>(), [3, 3]);
+    assert_eq!(rig.pull(&queue, 2).await.iter().map(|leased| leased.delivery_attempt).collect::<Vec<_>>(), [3, 2]);
 }
 
 #[tokio::test]

@@ -189,6 +189,13 @@ impl Replica {
         Ok(true)
     }
 
+    /// [Preempts](crate::broker::queue::Queue::preempt_expiry) the expiry of ordered leases. If there were any, returns how many
+    /// count as expired, and the journal must be restarted too.
+    pub fn preempt_expiry(&mut self, now_ms: u64) -> Option<u64> {
+        let Window { queue, effects, .. } = &mut self.window;
+        queue.must_preempt_expiry(now_ms).then(|| queue.preempt_expiry(now_ms, effects).expired)
+    }
+
     pub fn request_checkpoint(&mut self) {
         self.checkpoint_in = 0;
     }

@@ -165,9 +165,7 @@ impl<'a> Step<'a> {
                     if let Settlement::Acknowledge(tokens, order) = settlement {
                         self.recall(tokens, *order).await?;
                     }
-                    let (outcomes, decision) = self.replica.window.settle(settlement);
-                    self.ops.push(Op::Delivery(decision));
-                    reply.value = Ok(outcomes);
+                    reply.value = Ok(self.replica.window.settle(settlement, |decision| self.ops.push(Op::Delivery(decision))));
                 }
                 Call::Lease(request, reply) => {
                     let outdated = self.is_outdated(request.record_version);

@@ -209,7 +209,7 @@ impl Window {
     /// Unacknowledged messages that are not outstanding.
     pub fn waiting(&self) -> u64 {
         let stats = self.stats();
-        stats.undelivered_messages - stats.outstanding_messages
+        stats.undelivered_messages - stats.outstanding_messages - self.queue.acked_early()
     }
 
     /// Those of them that are not in the compact form of deferred keys.

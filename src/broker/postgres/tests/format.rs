@@ -35,6 +35,7 @@ async fn fill(rig: &mut Rig) -> LeaseToken {
         deadline_ms: 0,
         backoff: crate::broker::Backoff::None,
         max_life_ms: 0,
+        order: AckOrder::Any,
     };
     rig.broker.modify_deadlines(&queue, &[nack(&leased[1])], Urgency::Now).await.unwrap();
     for revive in [true, false] {

@@ -12,7 +12,7 @@ use crate::{
 mod checks {
     use super::*;
 
-    conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run checks"] deduplication, deferral, promises }
+    conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run checks"] deduplication, deferral, key_windows, promises }
 }
 
 pub type Rig = conformance::Rig<Pair>;

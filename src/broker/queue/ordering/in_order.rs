@@ -12,8 +12,8 @@ use crate::broker::{
 };
 
 impl Queue {
-    /// Like [`acknowledge`](Self::acknowledge), for tokens that come in the order of their sequences. Returns [`Outcome::Retry`]
-    /// for a valid lease that must wait, and ignores a late token whose message must be redelivered.
+    /// Like [`acknowledge`](Self::acknowledge), for tokens that come in the order of their sequences. The ack of a valid lease
+    /// may be [early](super::early_acks). A late token is ignored if its message must be redelivered.
     pub fn acknowledge_in_order(
         &mut self,
         topic: &TopicLog,
@@ -23,9 +23,17 @@ impl Queue {
         fx: &mut Effects,
     ) -> Outcome {
         if self.config.ordered && !self.config.exactly_once {
-            match self.current(token).map(|slot| self.leases.get(slot)) {
-                Some(lease) if lease.deadline_at_ms > now_ms && self.must_wait(lease) => return Outcome::Retry,
-                Some(lease) if lease.deadline_at_ms <= now_ms && self.ignores_overdue_ack(lease) => return Outcome::Done,
+            match self.current(token).map(|slot| (slot, *self.leases.get(slot))) {
+                Some((_, lease)) if lease.is_acked_early() => return Outcome::Done,
+                // The failure of an earlier message does not revoke a lease that is about to expire.
+                Some((_, lease)) if lease.deadline_at_ms <= now_ms && self.follows_unacked(lease.key, lease.sequence) => {
+                    return Outcome::Done;
+                }
+                Some((slot, lease)) if self.is_early(&lease) => {
+                    self.mark_acked_early(slot, now_ms, fx);
+                    removed.early.push((lease.sequence, lease.lease));
+                    return Outcome::Done;
+                }
                 None if self.ignores_late_ack(topic, token) => return Outcome::Done,
                 _ => {}
             }
@@ -38,23 +46,25 @@ impl Queue {
         self.config.max_delivery_attempts.is_some_and(|max| failures.saturating_add(1) >= max)
     }
 
-    /// Without a gap, the key's line waits for this lease, so its ack must not wait for the line. A dead letter that could not be
-    /// forwarded returns there.
-    fn must_wait(&self, lease: &Lease) -> bool {
-        self.keys.keys.get(&lease.key).is_some_and(|state| match state.gap {
-            Gap::None => self.has_unacked_before(&state.out, lease.sequence),
-            Gap::One | Gap::Shared => self.follows_unacked(lease.key, lease.sequence),
-        })
+    fn is_early(&self, lease: &Lease) -> bool {
+        let Some(state) = self.keys.keys.get(&lease.key) else { return false };
+        let waits = self.has_unacked_before(&state.out, lease.sequence) || self.waits_behind_gap(lease.key, lease.sequence);
+
+        // An ack of an earlier delivery has been accepted already.
+        waits && !self.late_acks.contains(lease.sequence)
     }
 
-    /// The failure of an earlier message does not revoke a lease that is about to expire, so a waiting ack must not renew it.
-    fn ignores_overdue_ack(&self, lease: &Lease) -> bool {
-        let failures = self.retries.get(&lease.sequence).map_or(0, |retry| retry.counted) + 1;
-        !self.is_before_last_attempt(failures) && self.follows_unacked(lease.key, lease.sequence)
+    /// Whether a leased message follows one in its key's line. Without a gap, the line waits for the leases, so they must not wait
+    /// for the line. A dead letter that could not be forwarded returns there.
+    pub(super) fn waits_behind_gap(&self, key: u64, sequence: u64) -> bool {
+        self.keys
+            .keys
+            .get(&key)
+            .is_some_and(|state| state.gap != Gap::None && state.first().is_some_and(|first| first < sequence))
     }
 
     /// Whether an earlier message of the key is unacknowledged.
-    fn follows_unacked(&self, key: u64, sequence: u64) -> bool {
+    pub(super) fn follows_unacked(&self, key: u64, sequence: u64) -> bool {
         let Some(state) = self.keys.keys.get(&key) else { return false };
 
         [&state.out, &state.line].into_iter().any(|list| self.has_unacked_before(list, sequence))
@@ -71,18 +81,13 @@ impl Queue {
         let Some(retry) = self.retries.get(&sequence).filter(|_| token.lease >= self.barrier) else { return false };
         let is_revoked = token.lease <= retry.taken_back;
 
-        // The subscriber has processed the message, so the failures of an earlier one must not make it a dead letter.
-        if !is_revoked && self.is_before_last_attempt(retry.counted) {
-            return false;
-        }
-
         match self.slot(sequence) {
             // The new delivery of a revoked message may yet be nacked.
             Some(slot) => is_revoked || self.follows_unacked(self.leases.get(slot).key, sequence),
             None => {
                 let key = topic.key(sequence);
-                let is_overtaken =
-                    self.keys.keys.get(&key).and_then(|state| state.last_leased).is_some_and(|last| last < sequence);
+                let last_leased = self.keys.keys.get(&key).and_then(|state| state.last_leased);
+                let is_overtaken = last_leased.map_or(is_revoked, |last| last < sequence);
                 is_overtaken || self.follows_unacked(key, sequence)
             }
         }

@@ -7,7 +7,7 @@ use redis::Cmd;
 
 use super::{Argument, NEVER, Response, Updated, Values, call, record, response};
 use crate::broker::{
-    DeliveryState, EngineError,
+    DeliveryState, EngineError, LeaseStart,
     redis::codec::{FLAG_GIVEN, Reader, Set, Stored},
 };
 
@@ -53,6 +53,8 @@ record! {
         pub unreserved: usize,
         pub max_per_line: Option<usize>,
         pub one_per_key: bool,
+        pub max_per_key: Option<usize>,
+        pub has_key_windows: bool,
         pub in_grace: InGrace,
     }
 }
@@ -280,7 +282,10 @@ impl Response for PeekedChunk {
         let mut states = Vec::with_capacity(count.into());
         for _ in 0..count {
             let standing = match (from.u8()?, from.u64()?) {
-                (b'L', deadline_at_ms) => DeliveryState::Leased { deadline_at_ms },
+                (b'L', deadline_at_ms) => {
+                    let began = LeaseStart { at_ms: from.u64()?, lease: from.u64()?, session: from.u32()? };
+                    DeliveryState::Leased { deadline_at_ms, began }
+                }
                 (b'D', until_ms) => DeliveryState::Delayed { until_ms },
                 (b'N', _) => DeliveryState::InLine,
                 (b'X', _) => DeliveryState::Dead,

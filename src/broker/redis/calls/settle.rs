@@ -22,7 +22,7 @@ call! {
 }
 
 call! {
-    /// Leaves the messages whose ack would overtake an earlier message of their ordering key.
+    /// Keeps the messages whose ack would overtake an earlier message of their ordering key, as early acks.
     pub struct AcknowledgeInOrder<'a> {
         pub groups: &'a [Group],
     }
@@ -50,6 +50,8 @@ call! {
     pub struct Nack<'a> {
         /// `None` skips the retry policy's backoff.
         pub min_backoff_ms: Option<u64>,
+        /// See `AckOrder::ByKey`.
+        pub is_by_key: bool,
         pub groups: &'a [Group],
     }
     function: "landline_nack",
@@ -138,8 +140,6 @@ pub enum GroupOutcome {
     ChunkFinished,
     /// With exactly-once delivery, the leases of these messages were over.
     Late(Set),
-    /// These messages keep their leases, because their acks must wait for earlier messages.
-    Waiting(Set),
 }
 
 impl Response for GroupOutcome {
@@ -149,7 +149,6 @@ impl Response for GroupOutcome {
             b"F" => Ok(Self::ChunkFinished),
             b"I" => Ok(Self::Late(Set::everything())),
             [b'P', set @ ..] => Set::read(&mut Reader(set)).map(Self::Late),
-            [b'W', set @ ..] => Set::read(&mut Reader(set)).map(Self::Waiting),
             _ => Err(super::values::unexpected("the outcome of a group")),
         }
     }

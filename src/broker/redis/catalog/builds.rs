@@ -19,7 +19,7 @@ use crate::broker::{
 };
 
 /// The newest revision of the stored layout that this build reads. See docs/contributing/storage-formats.md.
-const REVISION: u32 = 9;
+const REVISION: u32 = 10;
 const MAX_HEARTBEATS: usize = 1000;
 /// A library is removed when two checks this far apart find it unused, so a node that reconnects keeps its library.
 const LIBRARY_CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{Leasing, payload::unread};
 use crate::broker::{
-    Demand, EngineError, Leased, Urgency,
+    Demand, EngineError, KeyWindows, Leased, Urgency,
     common::batcher::{Entry, Turn},
     engine::room::{Fetched, Room},
     redis::{
@@ -163,6 +163,8 @@ impl Leasing {
             unreserved: fair_share.as_ref().map_or(0, |share| share.unreserved),
             max_per_line: demand.max_per_line,
             one_per_key: demand.one_per_key,
+            max_per_key: demand.key_limit(),
+            has_key_windows: demand.key_windows != KeyWindows::Never,
             in_grace: InGrace(queue.in_grace(demand)),
         }
     }

@@ -68,9 +68,8 @@ impl Leasing {
         let unfinished = groups.iter().zip(&results).filter(|(_, result)| **result != GroupOutcome::ChunkFinished);
         self.acknowledged.note(&queue.queue, unfinished.map(|(group, _)| group.chunk));
 
-        let outcomes: Vec<_> = places.into_iter().map(|place| outcome_at(place, &results)).collect();
-        queue.note_acknowledged(if outcomes.contains(&Outcome::Retry) { &[] } else { tokens });
-        Ok(outcomes)
+        queue.note_acknowledged(tokens);
+        Ok(places.into_iter().map(|place| outcome_at(place, &results)).collect())
     }
 
     pub async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
@@ -94,7 +93,11 @@ impl Leasing {
         queue.note_returned(changes.iter().filter(|change| change.deadline_ms == 0).map(|change| change.token), true);
 
         let modify = self.executor.durably(async |writer| {
-            for run in runs_of_same_terms(changes) {
+            for mut run in runs_of_same_terms(changes) {
+                // A run can take several calls, and a key's first failing message must be in the earliest.
+                if changes[run[0]].order == AckOrder::ByKey {
+                    run.sort_by_key(|at| changes[*at].token.sequence);
+                }
                 let (groups, places) = group(run.iter().map(|at| changes[*at].token));
                 let results = self.modify_groups(writer, &queue, urgency, &changes[run[0]], &groups).await?;
 
@@ -115,14 +118,15 @@ impl Leasing {
         terms: &DeadlineChange,
         groups: &[Group],
     ) -> Result<Vec<GroupOutcome>, EngineError> {
-        let &DeadlineChange { deadline_ms, max_life_ms, backoff, .. } = terms;
+        let &DeadlineChange { deadline_ms, max_life_ms, backoff, order, .. } = terms;
         if deadline_ms == 0 {
             let min_backoff_ms = match backoff {
                 Backoff::None => None,
                 Backoff::Policy => Some(0),
                 Backoff::AtLeast(ms) => Some(ms),
             };
-            let calls = groups.chunks(GROUPS_PER_CALL).map(|groups| calls::Nack { min_backoff_ms, groups }).collect();
+            let is_by_key = order == AckOrder::ByKey;
+            let calls = groups.chunks(GROUPS_PER_CALL).map(|groups| calls::Nack { min_backoff_ms, is_by_key, groups }).collect();
             return self.write_groups(writer, queue, Urgency::Now, calls).await;
         }
 
@@ -183,7 +187,6 @@ fn outcome_at(place: Place, results: &[GroupOutcome]) -> Outcome {
     let Some((at, index)) = place else { return Outcome::Invalid };
     match &results[at] {
         GroupOutcome::Late(late) if late.contains(index) => Outcome::Invalid,
-        GroupOutcome::Waiting(waiting) if waiting.contains(index) => Outcome::Retry,
         _ => Outcome::Done,
     }
 }

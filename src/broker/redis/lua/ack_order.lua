@@ -5,6 +5,7 @@ local INFINITE = require('common').INFINITE
 local key_for = require('keys')
 local respond = require('notify').respond
 local get_key = require('ordering').get_key
+local EARLY_ACKS = require('queue').EARLY_ACKS
 local PLACE = require('queue').PLACE
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
@@ -18,7 +19,7 @@ local functions = {}
 
 local function is_leased(chunk, number, index)
     for _, lease in ipairs(chunk and chunk.leases or {}) do
-        if lease.lease == number and has(lease.set, index) then return true end
+        if lease.lease == number and has(lease.set, index) then return lease.session ~= EARLY_ACKS end
     end
     return false
 end

@@ -24,8 +24,9 @@ local functions = {}
 
 -- A standing request, in the field `h:NODE` of the queue's hash: its ID, the session, the queue's lease number when it was made,
 -- the last chunk handed off, the messages and bytes left, ack deadline, in-flight limit, limit per ordering key, record version,
--- and since when the queue has had outstanding messages. The identity of the Redis process follows.
-local STANDING = '<I8c8I8I8I4I8I8I8I8I8I8'
+-- since when the queue has had outstanding messages, and the demand's `max_per_key` and `has_key_windows`. The identity of the
+-- Redis process follows. Each library has its own, so it uses no request of another.
+local STANDING = '<I8c8I8I8I4I8I8I8I8I8I8I8I1'
 -- These limit what a node that has stopped responding can be given.
 local MAX_MESSAGES, MAX_BYTES, MAX_BUSY_MS = 200, 262144, 1000
 -- A request that has been unused for longer may be that of a vanished node, whose leases would last until their ack deadline.
@@ -44,15 +45,16 @@ end
 local function read_standing(q, node)
     local text = redis.call('HGET', q.key, 'h:' .. hex(node))
     if not text then return nil end
-    local id, session, base, last, left, max_bytes, deadline, max_inflight, per_key, version, busy_since, at =
-        struct.unpack(STANDING, text)
+    local id, session, base, last, left, max_bytes, deadline, max_inflight, per_key, version, busy_since, max_per_key, windows,
+        at = struct.unpack(STANDING, text)
     return { id = id, session = session, base = base, last = last, left = left, max_bytes = max_bytes, deadline = deadline,
-        max_inflight = max_inflight, per_key = per_key, version = version, busy_since = busy_since, process = sub(text, at) }
+        max_inflight = max_inflight, per_key = per_key, version = version, busy_since = busy_since, max_per_key = max_per_key,
+        has_key_windows = windows == 1, process = sub(text, at) }
 end
 
 local function pack_standing(s)
     return struct.pack(STANDING, s.id, s.session, s.base, s.last, s.left, s.max_bytes, s.deadline, s.max_inflight, s.per_key,
-        s.version, s.busy_since) .. this_process()
+        s.version, s.busy_since, s.max_per_key, s.has_key_windows and 1 or 0) .. this_process()
 end
 
 -- Stores what is left of a request.
@@ -60,7 +62,7 @@ local function register(q, pick, id, version)
     redis.call('HSET', q.key, 'h:' .. hex(q.node), pack_standing({ id = id, session = pick.session, base = q.lease, last = 0,
         left = min(pick.most - pick.count, MAX_MESSAGES), max_bytes = min(floor(pick.max_bytes - pick.bytes), MAX_BYTES),
         deadline = pick.deadline - q.now, max_inflight = pick.max_inflight, per_key = pick.fair and pick.per_key or 0,
-        version = version, busy_since = q.now }))
+        version = version, busy_since = q.now, max_per_key = pick.max_per_key, has_key_windows = pick.has_key_windows }))
 end
 
 -- Ends the caller's standing request, unless it is newer than `id`, and releases what was handed off after the chunk `claimed`.
@@ -80,7 +82,7 @@ end
 local function is_covered(q, s, e)
     if q.out == 0 and q.now - s.busy_since <= MAX_IDLE_MS then s.busy_since = q.now end
     return s.process == this_process() and (s.version == 0 or s.version >= q.version) and q.now - s.busy_since <= MAX_BUSY_MS
-        and e.n <= s.left and e.bytes < s.max_bytes and q.out + e.n <= s.max_inflight
+        and e.n <= s.left and e.bytes < s.max_bytes and q.out - q.acked_early + e.n <= s.max_inflight
 end
 
 -- Leases the entry that was just enqueued, if it is all that the queue has and only one node waits. Returns that node, its
@@ -92,7 +94,8 @@ local function lease(q, e)
     local s = node and read_standing(q, node)
     if not s or not is_covered(q, s, e) then return end
     if not has_listener(q, node) then return end
-    local pick = new_pick(q, s.session, s.left, s.max_bytes, s.deadline, s.max_inflight, s.per_key)
+    local pick = new_pick(q, s.session, s.left, s.max_bytes, s.deadline, s.max_inflight, s.per_key, s.max_per_key,
+        s.has_key_windows)
     e.c = q.cur
     lease_entry(q, pick, e)
     q.cur = q.next_seq

@@ -1,16 +1,18 @@
 -- Acks that keep the order of their key. broker/queue/ordering/in_order.rs has the same rules, and their reasons.
 --
 -- An ack is a candidate if its lease is valid, or if it is late and no earlier message has followed its delivery. A candidate
--- takes effect unless an earlier message of its key is unacknowledged and is not a candidate itself.
+-- takes effect unless an earlier message of its key is unacknowledged and is not a candidate itself. Otherwise the ack of a
+-- valid lease is an early ack, and a late one is ignored.
 
 local on_queue = require('arguments').on_queue
 local INFINITE = require('common').INFINITE
 local text_of = require('common').text_of
+local early_acks = require('early_acks')
 local key_for = require('keys')
 local respond = require('notify').respond
 local get_key = require('ordering').get_key
 local keys_in = require('ordering').keys_in
-local ACKED_LATE = require('queue').ACKED_LATE
+local EARLY_ACKS = require('queue').EARLY_ACKS
 local PLACE = require('queue').PLACE
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
@@ -21,7 +23,6 @@ local each = require('sets').each
 local from_marks = require('sets').from_marks
 local has = require('sets').has
 local join = require('sets').join
-local pack_set = require('sets').pack_set
 local sequences_of = require('sets').sequences_of
 local split = require('sets').split
 local acknowledge = require('settle').acknowledge
@@ -30,6 +31,7 @@ local could_have_leased = require('settle').could_have_leased
 local read_group = require('settle').read_group
 local advance = require('time').advance
 
+local is_acked_late = early_acks.is_acked_late
 local max = math.max
 local min = math.min
 
@@ -51,11 +53,6 @@ local function subset(set, accepts)
     return next(marks) and from_marks(marks, set.lo, set.hi) or nil
 end
 
-local function is_acked_late(q, sequence)
-    local retry = live_retry(q, sequence)
-    return retry and retry.nacked == ACKED_LATE
-end
-
 -- Finds the candidates and the ignored acks among the late ones of a group. The others take effect in any case.
 local function sort_late(q, group, late, acks)
     local c, chunk = group.c, group.chunk
@@ -67,11 +64,8 @@ local function sort_late(q, group, late, acks)
         if not (k and retry) or retry.place == 'X' then return false end
         if retry.place == 'N' then acks.in_line[k] = (acks.in_line[k] or 0) + 1 end
 
-        local is_revoked = group.number <= retry.aux
-        if not is_revoked and q.max_attempts > 0 and retry.counted + 1 >= q.max_attempts then return false end
-
         if retry.place == 'L' then
-            ignored[index] = is_revoked
+            ignored[index] = group.number <= retry.aux
         else
             ignored[index] = (get_key(q, k).last_leased or INFINITE) < c + index
         end
@@ -87,7 +81,11 @@ local function examine(q, group, acks)
     group.chunk = chunk
 
     for _, lease in ipairs(chunk.leases) do
-        if lease.lease == group.number then group.live = union(group.live, (split(lease.set, group.set))) end
+        if lease.lease == group.number and lease.session == EARLY_ACKS then
+            group.set = without(group.set, lease.set)
+        elseif lease.lease == group.number and group.set then
+            group.live = union(group.live, (split(lease.set, group.set)))
+        end
     end
     group.candidates = group.live
 
@@ -109,7 +107,7 @@ local function first_outstanding(q, c, acks)
 
     local first, chunk = {}, get_chunk(q, c)
     for _, lease in ipairs(chunk and chunk.leases or {}) do
-        local left = c + lease.set.lo < acks.last and without(lease.set, acks.sets[c])
+        local left = c + lease.set.lo < acks.last and lease.session ~= EARLY_ACKS and without(lease.set, acks.sets[c])
         if left and c + left.lo < acks.last then
             each(left, function(index)
                 local k = key_of(q, chunk, index)
@@ -158,7 +156,7 @@ local function overtaking(q, group, acks)
     return subset(group.candidates, function(index) return (first[key_of(q, group.chunk, index)] or INFINITE) < c + index end)
 end
 
--- Like `landline_acknowledge`. The outcome of a group is 'W' and a set if these messages keep their leases.
+-- Like `landline_acknowledge`.
 functions.landline_acknowledge_in_order = on_queue({ 'groups:list' }, function(q, request)
     q.used = q.now
     advance(q)
@@ -183,8 +181,8 @@ functions.landline_acknowledge_in_order = on_queue({ 'groups:list' }, function(q
         local accepted = without(without(group.set, group.ignored), group.blocked)
         outcomes[at] = accepted and acknowledge(q, group.c, group.number, group.attempt, accepted) or 'D'
 
-        local waiting = group.blocked and group.live and split(group.blocked, group.live)
-        if waiting then outcomes[at] = 'W' .. pack_set(waiting) end
+        local early = group.blocked and group.live and split(group.blocked, group.live)
+        if early then early_acks.mark(q, group.c, group.chunk, group.number, early) end
     end
     return respond(q, true, outcomes[1] and outcomes)
 end)

@@ -1,6 +1,7 @@
 -- The lease function. Its request and response are `Lease` and `Share` in calls/lease.rs.
 
 local on_queue = require('arguments').on_queue
+local INFINITE = require('common').INFINITE
 local handoff = require('handoff')
 local available = require('notify').available
 local register_waiting = require('notify').register_waiting
@@ -33,7 +34,7 @@ end
 -- Leases for one of `takers` sessions that share the available messages. `work` carries totals from one session to the next.
 local function lease_for(q, demand, takers, work)
     local pick = new_pick(q, demand.session, demand.max_messages, demand.max_bytes, demand.deadline_ms, demand.max_inflight,
-        demand.per_key)
+        demand.per_key, demand.max_per_key or INFINITE, demand.has_key_windows)
     pick.parked = work.parked
     pick.unreserved = demand.unreserved
     pick.max_per_line = demand.max_per_line
@@ -85,6 +86,8 @@ functions.landline_lease = on_queue({
         'unreserved:number',
         'max_per_line:number',
         'one_per_key:boolean',
+        'max_per_key:number',
+        'has_key_windows:boolean',
         'in_grace:optional',
     },
 }, function(q, request)

@@ -20,7 +20,7 @@ local function continue_dropping_lines(q)
 end
 
 local function drop_lines(q)
-    q.out = DROPPING_LINES
+    q.out, q.acked_early = DROPPING_LINES, 0
     begin_scan(q, 'xl')
     continue_dropping_lines(q)
 end

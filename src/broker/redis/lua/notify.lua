@@ -2,6 +2,7 @@
 
 local MESSAGES_PER_WAKE = require('common').MESSAGES_PER_WAKE
 local text_of = require('common').text_of
+local remove_unblocked = require('early_acks').remove_unblocked
 local key_for = require('keys')
 local flush_keys = require('ordering').flush_keys
 local by = require('queue').by
@@ -83,6 +84,7 @@ end
 -- queue's hash.
 local function finish(q, offering, ...)
     remove_acked_late(q)
+    remove_unblocked(q)
     write_back(q)
     for field, change in pairs(q.counts) do
         redis.call('HINCRBY', q.key, field, text_of(change))

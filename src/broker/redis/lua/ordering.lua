@@ -11,6 +11,7 @@ local text_of = require('common').text_of
 local key_for = require('keys')
 local may_be_spared = require('outages').may_be_spared
 local ACKED_LATE = require('queue').ACKED_LATE
+local EARLY_ACKS = require('queue').EARLY_ACKS
 local PLACE = require('queue').PLACE
 local by = require('queue').by
 local count_deferred = require('queue').count_deferred
@@ -34,6 +35,8 @@ local KEY = '<c8I8c8I4I1I4'
 local GAP, SHARED_GAP = 1, 2
 -- Redis keeps a hash of short values as a list, which it searches from its beginning. Values of this length make it a table.
 local KEY_BYTES = 65
+-- broker/queue/ordering/window.rs explains a key's `window`, and `window_left`.
+local MAX_WINDOW = 1000
 
 -- `out` names the chunks with outstanding messages of the key: sequence, count, sequence, count and so on, ascending.
 local function fresh_key()
@@ -54,6 +57,12 @@ local function read_key(text)
     -- After that byte comes 1 + the sequence that was leased last, if it came from the line and others were left there.
     local last = line > 0 and #text >= at + 8 and struct.unpack('<I8', text, at + 1)
     if last and last > 0 then key.last_leased = last - 1 end
+    -- Then come the window or 0, what is left of it, and whether the key may have early acks.
+    if #text >= at + 13 then
+        local window, left, early = struct.unpack('<I2I2I1', text, at + 9)
+        if window > 0 then key.window, key.window_left = window, left end
+        if early == 1 then key.has_early_acks = true end
+    end
     return key
 end
 
@@ -79,13 +88,13 @@ local function get_key(q, k)
 end
 
 -- Most keys of a chunk are in the same state, and go from there to the same next one. They share its table, which is never
--- changed, as long as none has a line or a gap and none is blocked.
+-- changed, as long as none has a line, a gap, a window or early acks, and none is blocked.
 local function shared_key(q, text)
     local name = text or ''
     local key = q.same[name]
     if not key then
         key = text and read_key(text) or fresh_key()
-        if key.line > 0 or key.blocked > 0 or key.gap > 0 then return key end
+        if key.line > 0 or key.blocked > 0 or key.gap > 0 or key.window or key.has_early_acks then return key end
         key.shared = true
         q.same[name] = key
     end
@@ -161,8 +170,12 @@ local function pack_key(key)
         local last = min(at + 999, #out)
         text = text .. struct.pack('<' .. string.rep('I8I4', (last - at + 1) / 2), unpack(out, at, last))
     end
-    if key.last_leased and key.line > 0 then
-        text = text .. struct.pack('<I1I8', key.deferred and 1 or 0, key.last_leased + 1)
+    local last = key.last_leased and key.line > 0 and key.last_leased + 1
+    if key.window or key.has_early_acks then
+        text = text .. struct.pack('<I1I8I2I2I1', key.deferred and 1 or 0, last or 0, key.window or 0, key.window_left or 0,
+            key.has_early_acks and 1 or 0)
+    elseif last then
+        text = text .. struct.pack('<I1I8', key.deferred and 1 or 0, last)
     elseif key.deferred then
         text = text .. '\1'
     end
@@ -230,8 +243,9 @@ end
 local function key_changed(q, k, key)
     key.dirty = true
     if key.count == 0 then
-        key.owner, key.gap = ZERO, 0
+        key.owner, key.gap, key.has_early_acks = ZERO, 0, nil
         if key.line == 0 then
+            key.window = nil
             if key.blocked > 0 then unblock(q, k, key) end
             key.offered = NONE
             return
@@ -302,21 +316,39 @@ local function key_left(key, c, count)
     end
 end
 
+-- Call when a message of the key is gone that its early acks may have waited for.
+local function note_unblocked(q, k, key)
+    if key.has_early_acks then q.unblocked[k] = true end
+end
+
+-- A leased message has become a dead letter.
 local function key_settled(q, k, c)
     local key = get_key(q, k)
     key_left(key, c, 1)
+    note_unblocked(q, k, key)
     key_changed(q, k, key)
 end
 
--- The same for a set of a chunk's messages.
+local function advance_window(key, count)
+    while key.window and count >= key.window_left do
+        count = count - key.window_left
+        key.window = key.window * 2 < MAX_WINDOW and key.window * 2 or nil
+        key.window_left = key.window
+    end
+    if key.window then key.window_left = key.window_left - count end
+end
+
+local function key_removed(q, k, key, c, count)
+    key_left(key, c, count)
+    advance_window(key, count)
+    note_unblocked(q, k, key)
+    key_changed(q, k, key)
+end
+
+-- A set of a chunk's leased messages is removed.
 local function keys_settled(q, c, chunk, set)
     if not q.ordered or chunk.keys == '' then return end
-    if #chunk.keys == 8 then
-        local key = get_key(q, chunk.keys)
-        key_left(key, c, size_of(set))
-        key_changed(q, chunk.keys, key)
-        return
-    end
+    if #chunk.keys == 8 then return key_removed(q, chunk.keys, get_key(q, chunk.keys), c, size_of(set)) end
     local counts, list = count_keys(chunk, set)
     local keys = q.keys
     read_missing_keys(q, list)
@@ -335,8 +367,7 @@ local function keys_settled(q, c, chunk, set)
             end
             keys[k] = after
         else
-            key_left(key, c, count)
-            key_changed(q, k, key)
+            key_removed(q, k, key, c, count)
         end
     end
 end
@@ -354,6 +385,7 @@ local function leave_line(q, k, c, index)
     local key, name, place = get_key(q, k), key_for.line(q.key, k), struct.pack(PLACE, c, index)
     if key.blocked > 0 and redis.call('ZRANGE', name, '0', '0')[1] == place then unblock(q, k, key) end
     key.line = key.line - redis.call('ZREM', name, place)
+    if key.gap > 0 then note_unblocked(q, k, key) end
     key_changed(q, k, key)
 end
 
@@ -369,7 +401,7 @@ local function take_back(q, key, k, c, index, at)
         local kept = {}
         for _, lease in ipairs(other and other.leases or {}) do
             local marks, any = {}, false
-            if lease.deadline > at or may_be_spared(q, lease) then
+            if lease.deadline > at or lease.session == EARLY_ACKS or may_be_spared(q, lease) then
                 each(lease.set, function(i)
                     if later + i > seq and key_of(q, other, i) == k then
                         marks[i] = true
@@ -436,6 +468,7 @@ return {
     keys_settled = keys_settled,
     leave_line = leave_line,
     load_keys = load_keys,
+    note_unblocked = note_unblocked,
     read_key = read_key,
     read_missing_keys = read_missing_keys,
     to_line = to_line,

@@ -4,10 +4,12 @@
 local on_queue = require('arguments').on_queue
 local MANY_CHUNKS = require('common').MANY_CHUNKS
 local text_of = require('common').text_of
+local ZERO = require('common').ZERO
 local key_for = require('keys')
 local get_key = require('ordering').get_key
 local is_first = require('ordering').is_first
 local offsets = require('pick').offsets
+local EARLY_ACKS = require('queue').EARLY_ACKS
 local PLACE = require('queue').PLACE
 local RETRY = require('queue').RETRY
 local chunk_of = require('queue').chunk_of
@@ -49,7 +51,7 @@ local function passed_chunks(q, from)
     return list
 end
 
--- What is known of a chunk's messages: index -> a standing and its time.
+-- What is known of a chunk's messages: index -> a standing, its time, the failures, and the lease if there is one.
 local function standings(q, c, chunk)
     local known = {}
     local fields = {}
@@ -66,7 +68,7 @@ local function standings(q, c, chunk)
     end
     for _, lease in ipairs(chunk.leases) do
         each(lease.set, function(index)
-            known[index] = { 'L', lease.deadline, known[index] and known[index][3] or 0 }
+            known[index] = { 'L', lease.deadline, known[index] and known[index][3] or 0, lease }
         end)
     end
     if q.ordered and chunk.keys ~= '' then
@@ -82,6 +84,8 @@ end
 
 -- The state of a message that is waiting to be delivered depends on the earlier messages of its ordering key.
 local function with_key_state(q, c, chunk, index, state)
+    if state[4] and state[4].session == EARLY_ACKS then return { 'N', 0, state[3] } end
+
     local k = (state[1] == 'N' or state[1] == 'W') and key_of(q, chunk, index)
     local key = k and get_key(q, k)
     if not key or key.count + key.line == 0 then return state end
@@ -90,6 +94,12 @@ local function with_key_state(q, c, chunk, index, state)
         if is_first(q, k, key, c, index) then return { 'W', 0, state[3] } end
     end
     return { 'N', 0, state[3] }
+end
+
+local function pack_standing(state)
+    local lease = state[4] or { at = 0, lease = 0, session = ZERO }
+    local began = state[1] == 'L' and struct.pack('<I8I8', lease.at, lease.lease) .. string.sub(lease.session, 5) or ''
+    return struct.pack('<c1I8', state[1], state[2]) .. began .. struct.pack('<I2', min(state[3], 65535))
 end
 
 -- Adds the messages of a chunk from `lo` on to the answer. `fresh` is the first index that the cursor has not passed. Answers
@@ -114,7 +124,7 @@ local function show(q, look, c, chunk, lo, fresh, known)
             marks[index] = true
             look.left, look.any, look.span = look.left - 1, true, bytes
             state = with_key_state(q, c, chunk, index, state)
-            details[#details + 1] = struct.pack('<c1I8I2', state[1], state[2], min(state[3], 65535))
+            details[#details + 1] = pack_standing(state)
         end
     end
     if first then

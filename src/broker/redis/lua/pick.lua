@@ -64,10 +64,12 @@ end
 
 -- The limits of one session's request, and what is picked for it. `per_key` is 0 without a fair share.
 -- Fields that are set later are listed too, because growing a table is slow.
-local function new_pick(q, session, most, max_bytes, deadline, max_inflight, per_key)
+local function new_pick(q, session, most, max_bytes, deadline, max_inflight, per_key, max_per_key, has_key_windows)
     return { session = session, most = most, max_bytes = max_bytes, deadline = q.now + deadline, max_inflight = max_inflight,
-        left = q.detached and 0 or min(most, max(max_inflight - q.out, 0)), bytes = 0, count = 0, lease = 0, parked = 0,
-        takers = 1, parts = {}, order = {}, fair = per_key > 0, per_key = per_key > 0 and per_key or INFINITE,
+        left = q.detached and 0 or min(most, max(max_inflight - q.out + q.acked_early, 0)), bytes = 0, count = 0, lease = 0,
+        parked = 0, takers = 1, parts = {}, order = {}, fair = per_key > 0,
+        per_key = per_key > 0 and per_key < max_per_key and per_key or max_per_key,
+        max_per_key = max_per_key, has_key_windows = has_key_windows,
         unreserved = nil, max_per_line = nil, in_grace = nil, drained = nil }
 end
 
@@ -103,6 +105,11 @@ end
 
 local function wants(pick)
     return pick.left > 0 and (pick.count == 0 or pick.bytes < pick.max_bytes)
+end
+
+-- How many more messages of a key may be leased.
+local function room_of(key, pick)
+    return min(pick.has_key_windows and key.window and key.window_left or INFINITE, pick.max_per_key) - key.count
 end
 
 local function pick_of(pick, c, chunk)
@@ -237,8 +244,13 @@ local function lease_keys(q, pick, owner, total)
             key.served_to = pick
             key.offered = NONE
             count = count - 1
-            lease_line(q, pick, k, min(turn, total - pick.count))
-            key_changed(q, k, key)
+
+            -- The leased messages of a free key, if it has any, wait for the first one in its line.
+            local room, before = max(room_of(key, pick), owner == ZERO and 1 or 0), pick.count
+            if room > 0 then lease_line(q, pick, k, min(turn, total - pick.count, room)) end
+
+            -- A key without room is offered again when one of its leases ends.
+            if pick.count - before < room then key_changed(q, k, key) else key.dirty = true end
         end
     end
     if used > 0 then redis.call('LTRIM', name, text_of(used), '-1') end
@@ -314,7 +326,7 @@ end
 -- Whether the session may have messages of the key that the cursor meets.
 local function is_open(key, pick)
     return key.line == 0 and key.blocked == 0 and key.gap ~= SHARED_GAP and key.count < pick.per_key
-        and (key.owner == pick.session or key.owner == ZERO)
+        and (key.owner == pick.session or key.owner == ZERO) and (not key.window or room_of(key, pick) > 0)
 end
 
 -- Whether the session may have this message; if its key is another's, it is parked.
@@ -346,7 +358,7 @@ local function lease_entry_keyed(q, pick, e, chunk, lo, mask)
     if not mask and q.ordered and #e.keys == 8 then
         local key = get_key(q, e.keys)
         local count = min(pick.left, e.n - lo)
-        if is_open(key, pick) and key.count + count <= pick.per_key then
+        if is_open(key, pick) and key.count + count <= pick.per_key and count <= room_of(key, pick) then
             key_start(key, pick.session, c, count)
             give_range(pick, c, chunk, lo, lo + count - 1, share * count)
             return lo + count

@@ -27,11 +27,11 @@ local QUEUE = '<'
     .. 'I4' -- skip: the messages of that entry that the cursor has passed
     .. 'I8' -- lease: the latest lease number
     .. 'I8' -- barrier: a seek or a detach has voided the tokens with lower lease numbers
-    .. 'I8' -- floor: unused, see `pack_state`
+    .. 'I8' -- acked_early: those of `out` that are early acks; a release without those resets it to 0
     .. 'I8' -- unacked: the messages in the backlog
     .. 'I8' -- bytes: their size
     .. 'I8' -- stored: the messages in the index, whether they are acknowledged or not
-    .. 'I8' -- out: the outstanding messages, or DROPPING_LINES
+    .. 'I8' -- out: the leased messages, or DROPPING_LINES
     .. 'I8' -- total: the running total of appended bytes
     .. 'I8' -- operation: counts the writes of this state, so that a node notices lost ones
     .. 'I8' -- due: when `advance` next has work
@@ -66,6 +66,9 @@ local OFFER_MS = 60000
 -- The count of outstanding messages while lines.lua removes the lines. It stops every release from leasing from an old line.
 local DROPPING_LINES = INFINITE
 
+-- The session of the leases of early acks. It has the form of a node's session, so its leases get no grace after an outage.
+local EARLY_ACKS = struct.pack('<I4I4', 0, 0xa5c00000)
+
 local function write_config(q)
     redis.call('HSET', q.key, 'c', struct.pack(CONFIG, q.ordered and 1 or 0, q.once and 1 or 0, q.retry_min, q.retry_max,
         q.max_attempts, q.retention, q.retain and 1 or 0, q.detached and 1 or 0, q.version))
@@ -79,9 +82,11 @@ local function read_config(q, text)
 end
 
 local function read_state(q, text)
-    q.next_seq, q.cur, q.skip, q.lease, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out, q.total, q.operation, q.due,
-        q.announced_due, q.waiting, q.redelivered, q.gaps_before, q.masked, q.pinned_before, q.retained_from, q.last, q.used =
-        struct.unpack(QUEUE, text)
+    q.next_seq, q.cur, q.skip, q.lease, q.barrier, q.acked_early, q.unacked, q.bytes, q.stored, q.out, q.total, q.operation,
+        q.due, q.announced_due, q.waiting, q.redelivered, q.gaps_before, q.masked, q.pinned_before, q.retained_from, q.last,
+        q.used = struct.unpack(QUEUE, text)
+    -- Format 1 can have a time there.
+    if q.acked_early > q.out then q.acked_early = 0 end
 end
 
 -- The queue that a call works on, one at a time. Its table is used again and again: making one of this size would cost more than
@@ -100,15 +105,17 @@ local current = {
     ordered = false, once = false, retry_min = 0, retry_max = 0, max_attempts = 0, retention = 0, retain = false,
     detached = false, version = 0,
     -- See QUEUE.
-    next_seq = 1, cur = 1, skip = 0, lease = 0, barrier = 0, floor = 0, unacked = 0, bytes = 0, stored = 0, out = 0,
+    next_seq = 1, cur = 1, skip = 0, lease = 0, barrier = 0, acked_early = 0, unacked = 0, bytes = 0, stored = 0, out = 0,
     total = 0, operation = 0, due = INFINITE, announced_due = INFINITE, waiting = 0, redelivered = 0, gaps_before = 0, masked = 0,
     pinned_before = 0, retained_from = 0, last = 0, used = 0,
     -- What the call has read, and what it has yet to write or to report.
     chunks = {}, retries = {}, keys = {}, same = {}, ended = {}, remote = {}, owners = {},
     to_front = {}, to_back = {}, to_free = {}, to_owned = {}, to_park = {}, counts = {}, redeliveries = {},
+    -- The ordering keys whose early acks may no longer wait for any message.
+    unblocked = {},
 }
 -- What of it is filled by a call.
-local MAPS = { 'chunks', 'retries', 'keys', 'same', 'remote', 'owners', 'to_owned', 'to_park', 'counts' }
+local MAPS = { 'chunks', 'retries', 'keys', 'same', 'remote', 'owners', 'to_owned', 'to_park', 'counts', 'unblocked' }
 local LISTS = { 'ended', 'to_front', 'to_back', 'to_free', 'redeliveries' }
 
 -- Changes one of the counters of deferred messages when the queue is written back.
@@ -136,15 +143,14 @@ local function fresh_queue(key, topic, node)
     -- Its header tells of no outages.
     q.topic, q.header = topic, ZERO
     q.detached, q.retain, q.version = false, false, 0
-    q.next_seq, q.cur, q.skip, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out = 1, 1, 0, 0, 0, 0, 0, 0, 0
+    q.next_seq, q.cur, q.skip, q.barrier, q.acked_early, q.unacked, q.bytes, q.stored, q.out = 1, 1, 0, 0, 0, 0, 0, 0, 0
     q.total, q.operation, q.due, q.announced_due, q.waiting, q.redelivered = 0, 0, INFINITE, INFINITE, 0, 0
     q.gaps_before, q.masked, q.pinned_before, q.retained_from = 0, 0, 0, 0
     return q
 end
 
--- `floor` is always written as 0: nodes of the first release drop messages that are published before that time.
 local function pack_state(q)
-    return struct.pack(QUEUE, q.next_seq, q.cur, q.skip, q.lease, q.barrier, 0, q.unacked, q.bytes, q.stored, q.out,
+    return struct.pack(QUEUE, q.next_seq, q.cur, q.skip, q.lease, q.barrier, q.acked_early, q.unacked, q.bytes, q.stored, q.out,
         q.total, q.operation, q.due, q.announced_due, q.waiting, q.redelivered, q.gaps_before, q.masked, q.pinned_before,
         q.retained_from, q.last, q.used)
 end
@@ -420,7 +426,11 @@ local function end_lease(q, c, lease, set)
     q.out = q.out - size_of(set)
     q.available = true
     if lease.redelivered and q.ordered then q.redeliveries[#q.redeliveries + 1] = { c = c, set = set } end
-    report_ended(q, c, lease, set)
+    if lease.session == EARLY_ACKS then
+        q.acked_early = max(q.acked_early - size_of(set), 0)
+    else
+        report_ended(q, c, lease, set)
+    end
 end
 
 local function make_ready(q, c, index, first)
@@ -543,6 +553,7 @@ return {
     CHUNK = CHUNK,
     CONFIG = CONFIG,
     DROPPING_LINES = DROPPING_LINES,
+    EARLY_ACKS = EARLY_ACKS,
     ENTRY = ENTRY,
     OFFER_MS = OFFER_MS,
     PLACE = PLACE,

@@ -43,7 +43,7 @@ local function drop_deliveries(q)
     end
     for _, key in ipairs(DELIVERY_KEYS) do redis.call('UNLINK', key(q.key)) end
     redis.call('HDEL', q.key, 'du', 'dk', 'dm')
-    q.chunks, q.retries, q.keys, q.counts = {}, {}, {}, {}
+    q.chunks, q.retries, q.keys, q.counts, q.unblocked = {}, {}, {}, {}, {}
     q.to_front, q.to_back, q.to_free, q.to_owned, q.to_park = {}, {}, {}, {}, {}
     drop_lines(q)
 end

@@ -9,9 +9,12 @@ local deferring = require('defer')
 local key_for = require('keys')
 local acknowledge_in_plan = require('new_index').acknowledge_in_plan
 local respond = require('notify').respond
+local get_key = require('ordering').get_key
 local keys_settled = require('ordering').keys_settled
 local leave_line = require('ordering').leave_line
+local note_unblocked = require('ordering').note_unblocked
 local ACKED_LATE = require('queue').ACKED_LATE
+local EARLY_ACKS = require('queue').EARLY_ACKS
 local PLACE = require('queue').PLACE
 local TIMED_LEASES = require('queue').TIMED_LEASES
 local by = require('queue').by
@@ -58,12 +61,12 @@ local function read_group(text)
 end
 
 -- Takes what is live of `set` out of the chunk's leases of this number, or of any without one. Calls `done` with each lease
--- and part; answers the part of the set that was not live.
-local function take(chunk, number, set, done)
+-- and part; answers the part of the set that was not live. Early acks are live only for a removal.
+local function take(chunk, number, set, done, is_removal)
     local kept = {}
     for _, lease in ipairs(chunk.leases) do
         local rest = lease.set
-        if set and (not number or lease.lease == number) then
+        if set and (not number or lease.lease == number) and (is_removal or lease.session ~= EARLY_ACKS) then
             local part
             part, rest = split(lease.set, set)
             if part then
@@ -113,6 +116,9 @@ local function postpone_removal(q, c, chunk, index, lease)
     need_retry(q, c, index).nacked = ACKED_LATE
     lease.redelivered, lease.text = true, nil
     chunk.dirty = true
+
+    local k = key_of(q, chunk, index)
+    note_unblocked(q, k, get_key(q, k))
 end
 
 -- Removes a message that is not under the lease of the token that acknowledges it. Returns whether it was still there.
@@ -201,7 +207,7 @@ local function acknowledge(q, c, number, attempt, set)
             end
             drop(q, chunk, size_of(part))
             acknowledge_in_plan(q, c, part)
-        end)
+        end, true)
         -- Who may have a key's next message depends on the leases that are left.
         for _, part in ipairs(parts) do keys_settled(q, c, chunk, part) end
     end
@@ -310,7 +316,7 @@ local function nack_group(q, text, request)
         end_lease(q, c, lease, part)
         parts[#parts + 1] = part
     end)
-    for _, part in ipairs(parts) do fail(q, chunk, c, part, q.now, request.min_backoff_ms or -1, number) end
+    for _, part in ipairs(parts) do fail(q, chunk, c, part, q.now, request.min_backoff_ms or -1, number, true) end
     if not rest or not (q.once or q.ordered) then return 'D' end
     -- A nack may be repeated before the next delivery: its answer was lost, or told of a failure after it had been carried out.
     local invalid = {}
@@ -321,6 +327,32 @@ local function nack_group(q, text, request)
     end)
     return late(q, next(invalid) and from_marks(invalid, rest.lo, rest.hi))
 end
+
+-- Nacks the messages one at a time, the earliest first. A failure revokes the later leases of its key, so those use no attempt.
+local function nack_by_key(q, request)
+    q.used = q.now
+    advance(q)
+    load_chunks(q, chunks_of(request.groups))
+
+    local nacks, outcomes = {}, {}
+    for at, group in ipairs(request.groups) do
+        local c, number, _, set = read_group(group)
+        each(set, function(index) nacks[#nacks + 1] = { c = c, index = index, number = number } end)
+        outcomes[at] = 'D'
+    end
+    table.sort(nacks, function(a, b) return a.c + a.index < b.c + b.index end)
+
+    for _, nack in ipairs(nacks) do
+        local c, one = nack.c, { lo = nack.index, hi = nack.index, count = 1 }
+        local chunk = not q.detached and get_chunk(q, c)
+        if chunk and not take(chunk, nack.number, one, function(lease, part) end_lease(q, c, lease, part) end) then
+            fail(q, chunk, c, one, q.now, request.min_backoff_ms or -1, nack.number)
+        end
+    end
+    return respond(q, true, outcomes[1] and outcomes)
+end
+
+local nack_each = for_each_group(nack_group)
 
 local function release_set(q, chunk, c, set)
     local list = {}
@@ -361,7 +393,9 @@ end
 
 functions.landline_acknowledge = on_queue({ 'groups:list' }, for_each_group(acknowledge_group))
 functions.landline_extend = on_queue({ 'deadline_ms:number', 'max_life_ms:number', 'groups:list' }, for_each_group(extend_group))
-functions.landline_nack = on_queue({ 'min_backoff_ms:number', 'groups:list' }, for_each_group(nack_group))
+functions.landline_nack = on_queue({ 'min_backoff_ms:number', 'is_by_key:boolean', 'groups:list' }, function(q, request)
+    return (request.is_by_key and q.ordered and not q.once and nack_by_key or nack_each)(q, request)
+end)
 functions.landline_release = on_queue({ 'groups:list' }, for_each_group(release_group))
 functions.landline_defer = on_queue({ 'record_version:number', 'groups:list' }, for_each_group(defer_group))
 
@@ -402,7 +436,7 @@ local function find_live(q, group)
     local live
     local deadline = 0
     for _, lease in ipairs(chunk and chunk.leases or {}) do
-        local part = lease.lease == number and split(lease.set, set)
+        local part = lease.lease == number and lease.session ~= EARLY_ACKS and split(lease.set, set)
         if part then
             live = live and join(live, part) or part
             deadline = max(deadline, lease.deadline)
@@ -437,7 +471,7 @@ local function for_unread(change)
             local chunk = not q.detached and get_chunk(q, c)
             local sets = {}
             for _, lease in ipairs(chunk and chunk.leases or {}) do
-                local part = lease.lease == number and split(lease.set, set)
+                local part = lease.lease == number and lease.session ~= EARLY_ACKS and split(lease.set, set)
                 local state = unread.is_read(lease) and 'read' or 'unread'
                 if part then sets[state] = sets[state] and join(sets[state], part) or part end
             end

@@ -67,7 +67,7 @@ functions.landline_stats = on_queue({}, function(q)
     local all_blocked = q.ordered and redis.call('ZCARD', key_for.blocked_keys(q.key)) or 0
     local delayed, blocked, scheduled = deferring.stats(q, all_delayed, all_blocked)
     local oldest = oldest_unacked(q)
-    local outstanding = q.out == DROPPING_LINES and 0 or q.out
+    local outstanding = q.out == DROPPING_LINES and 0 or q.out - q.acked_early
     local dead_letters = redis.call('ZCARD', key_for.dead_letters(q.key))
     local retained_acked = q.retain and max(q.stored - q.unacked, 0) or 0
 

@@ -6,6 +6,7 @@ local LEASE_GAP = require('common').LEASE_GAP
 local SETTLED_MS = require('common').SETTLED_MS
 local bulk = require('common').bulk
 local text_of = require('common').text_of
+local remove_unblocked = require('early_acks').remove_unblocked
 local remove_unindexed = require('holds').remove_unindexed
 local key_for = require('keys')
 local continue_dropping_lines = require('lines').continue_dropping_lines
@@ -13,8 +14,10 @@ local bring_back = require('ordering').bring_back
 local get_key = require('ordering').get_key
 local key_changed = require('ordering').key_changed
 local key_settled = require('ordering').key_settled
+local keys_settled = require('ordering').keys_settled
 local leave_line = require('ordering').leave_line
 local outages = require('outages')
+local preempt = require('preempt')
 local ACKED_LATE = require('queue').ACKED_LATE
 local DROPPING_LINES = require('queue').DROPPING_LINES
 local PLACE = require('queue').PLACE
@@ -62,8 +65,8 @@ local function add_member(list, score, c, index)
 end
 
 -- The deliveries of a set failed at `at`, and are out of their lease already. Their backoff is at least `least`; -1 leaves it
--- out. `nacked` is the lease's number, or 0 if it expired.
-local function fail(q, chunk, c, set, at, least, nacked)
+-- out. `nacked` is the lease's number, or 0 if it expired. `keeps_windows` is for a nack in any order.
+local function fail(q, chunk, c, set, at, least, nacked, keeps_windows)
     local sequences = sequences_of(c, set)
     load_retries(q, sequences)
 
@@ -87,6 +90,10 @@ local function fail(q, chunk, c, set, at, least, nacked)
             if key then key_settled(q, key, c) end
         elseif key then
             bring_back(q, c, index, key, at, at + wait)
+            if not keeps_windows and retry.nacked ~= ACKED_LATE then
+                local state = get_key(q, key)
+                state.window, state.window_left = 1, min(state.count + 1, 65535)
+            end
         elseif wait == 0 then
             make_ready(q, c, index, false)
         else
@@ -119,7 +126,10 @@ local function withdraw(q, chunk, c, index, retry)
     elseif retry.place == 'X' then
         redis.call('ZREM', key_for.dead_letters(q.key), place)
     elseif retry.place == 'N' then
-        leave_line(q, key_of(q, chunk, index), c, index)
+        local k = key_of(q, chunk, index)
+        -- See `restore_window` in broker/queue/ordering/window.rs.
+        if retry.failures > 0 and retry.nacked == 0 then get_key(q, k).window = nil end
+        leave_line(q, k, c, index)
     end -- a stale entry of the ready list is skipped when it is met
 end
 
@@ -145,10 +155,7 @@ end
 local function remove_chunk(q, c, chunk)
     for _, lease in ipairs(chunk.leases) do
         end_lease(q, c, lease, lease.set)
-        each(lease.set, function(index)
-            local key = key_of(q, chunk, index)
-            if key then key_settled(q, key, c) end
-        end)
+        keys_settled(q, c, chunk, lease.set)
     end
     for index = 0, chunk.n - 1 do
         local retry = live_retry(q, c + index)
@@ -241,6 +248,7 @@ end
 
 -- Expires or spares the leases whose deadline is not after `limit`.
 local function expire_leases(q, left, limit)
+    local sweep = q.ordered and preempt.new_sweep(limit)
     for _ = 1, left do
         if left <= 0 then break end
         local due = redis.call('ZRANGEBYSCORE', key_for.deadlines(q.key), '-inf', text_of(limit), 'LIMIT', '0', '16')
@@ -253,6 +261,8 @@ local function expire_leases(q, left, limit)
         load_chunks(q, due)
         for _, c in ipairs(due) do
             local chunk = get_chunk(q, c)
+            if sweep and chunk and chunk.keys ~= '' then left = left - preempt.preempt_expiry(q, chunk, sweep) end
+
             local over, kept = {}, {}
             for _, lease in ipairs(chunk and chunk.leases or {}) do
                 local grace = lease.deadline <= limit and outages.grace_of(q, lease)
@@ -450,6 +460,7 @@ local function advance(q)
     continue_waking(q)
     end_backoffs(q)
     local head = end_retention(q)
+    remove_unblocked(q)
     if head and head.c < q.retained_from and q.pinned_before == 0 then continue_trimming(q) end
     local freed = redis.call('ZRANGEBYSCORE', key_for.dead_letters(key), '(0', text_of(q.now), 'LIMIT', '0',
         text_of(DUE_PER_CALL))

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use super::{cluster::Cluster, server::Server, *};
 use crate::broker::{
-    ClientTag,
+    AckOrder, ClientTag, Urgency,
     common::outages::Service,
     conformance::Shorthand,
     redis::{
@@ -193,6 +193,23 @@ async fn the_additions_of_revision_9_match_the_golden_file() {
     writeln!(dump, "od = {}", server.command::<String>(0, &["HGET", &keys::queue_key(&queue), "od"])).unwrap();
 
     compare("tests/formats/redis-revision-9.txt", &dump.replace(rig.broker.node.executor.identity.hex(), "<node>"));
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn the_additions_of_revision_10_match_the_golden_file() {
+    let server = Server::start(&[]);
+    let mut rig = quiet_rig(&server, None).await;
+    let (queue, session) = (rig.queue(1, |c| c.ordered = true).await, Session::new(1));
+    rig.publish_keyed(&[("a", "k"), ("b", "k"), ("c", "k")]).await;
+    rig.lease(&queue, &session, 3).await;
+    rig.pass(11_000);
+    let leased = rig.lease(&queue, &session, 2).await;
+    rig.broker.acknowledge(&queue, &[leased[1].token], AckOrder::ByKey, Urgency::Now).await.unwrap();
+
+    let dump = dump(&server, "gcp.sub.*:ky") + &dump(&server, "gcp.sub.*:ch");
+    let dump = dump.replace(&hex(&rig.broker.node.executor.identity.payload_id().to_be_bytes()[..4]), "<random>");
+    compare("tests/formats/redis-revision-10.txt", &dump.replace(rig.broker.node.executor.identity.hex(), "<node>"));
 }
 
 #[tokio::test]

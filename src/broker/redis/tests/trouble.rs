@@ -403,7 +403,8 @@ async fn calls_cut_off_before_their_answer_are_carried_out_once() {
     .await;
     assert!(leased.iter().all(|l| l.token.attempt == 1), "{leased:?}");
 
-    let nack = DeadlineChange { token: leased[0].token, deadline_ms: 0, backoff: Backoff::None, max_life_ms: 0 };
+    let nack =
+        DeadlineChange { token: leased[0].token, deadline_ms: 0, backoff: Backoff::None, max_life_ms: 0, order: AckOrder::Any };
     assert_eq!(
         cut_off(&server, &proxy, rig.broker.modify_deadlines(&queue, &[nack], Urgency::Now)).await,
         Ok(vec![Outcome::Done])

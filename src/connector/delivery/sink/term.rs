@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    broker::{Backoff, DeadlineChange, EngineError, Outcome},
+    broker::{AckOrder, Backoff, DeadlineChange, EngineError, Outcome},
     connector::delivery::{batch::LeaseBatch, subscription_state::SubscriptionState},
 };
 
@@ -34,7 +34,7 @@ pub(super) struct Extension {
 
 impl Extension {
     pub fn of(batch: &LeaseBatch, deadline_ms: u64) -> Self {
-        let change = |token| DeadlineChange { token, deadline_ms, backoff: Backoff::None, max_life_ms: 0 };
+        let change = |token| DeadlineChange { token, deadline_ms, backoff: Backoff::None, max_life_ms: 0, order: AckOrder::Any };
         Self { changes: batch.messages.iter().map(|leased| change(leased.token)).collect(), deadline_ms }
     }
 }

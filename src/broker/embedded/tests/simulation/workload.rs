@@ -271,7 +271,8 @@ impl World {
         }
         let call = async move {
             let Some(deadline_ms) = deadline else { return broker.release(&queue_ref(id), &tokens).await };
-            let change = |token| DeadlineChange { token, deadline_ms, backoff: Backoff::Policy, max_life_ms: 0 };
+            let change =
+                |token| DeadlineChange { token, deadline_ms, backoff: Backoff::Policy, max_life_ms: 0, order: AckOrder::Any };
             broker
                 .modify_deadlines(&queue_ref(id), &tokens.into_iter().map(change).collect::<Vec<_>>(), Urgency::Now)
                 .await

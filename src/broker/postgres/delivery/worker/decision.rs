@@ -18,6 +18,8 @@ pub struct Decision<'s> {
     pub now_ms: u64,
     /// See [`Replica::spare_leases`].
     pub has_spared: bool,
+    /// See [`Replica::preempt_expiry`].
+    pub preempted: Option<u64>,
     pub used_ms: u64,
     pub waiting_sessions: usize,
     pub expired_before: u64,
@@ -34,9 +36,10 @@ pub struct Decided {
 impl Decision<'_> {
     pub async fn run(self, connection: &dyn Source) -> Result<Decided, EngineError> {
         let mut step = Step::new(self.replica, connection, self.head, self.headers, self.now_ms, self.limits);
-        if self.has_spared {
+        if self.has_spared || self.preempted.is_some() {
             step.restart_journal();
         }
+        step.expired_leases += self.preempted.unwrap_or_default();
         step.release(self.undelivered);
         step.decide(self.calls, self.waiting_sessions, self.used_ms, self.expired_before).await?;
 

@@ -12,7 +12,7 @@ use crate::broker::{
             journal::{Delivery, LeaseChange, Runs},
         },
     },
-    queue::{Budget, Need, Removed, TRANSFER},
+    queue::{Budget, EARLY_ACKS, Need, Removed, TRANSFER, early_ack_deadline_ms},
 };
 
 type Issued = Vec<(Address, Attempt)>;
@@ -84,16 +84,26 @@ impl Window {
         !self.queue.config.exactly_once && changes.iter().all(|change| change.deadline_ms > 0 && is_acknowledged(change.token))
     }
 
-    pub fn settle(&mut self, settlement: &Settlement) -> (Vec<Outcome>, Delivery) {
+    /// Passes at least one decision to `record`.
+    pub fn settle(&mut self, settlement: &Settlement, mut record: impl FnMut(Delivery)) -> Vec<Outcome> {
         self.prepare(Need::Nothing);
-        match settlement {
-            Settlement::Acknowledge(tokens, order) => self.acknowledge(tokens, *order),
+        let (outcomes, decision) = match settlement {
+            Settlement::Acknowledge(tokens, order) => {
+                let (outcomes, mut removed) = self.acknowledge(tokens, *order);
+                let deadline_at_ms = early_ack_deadline_ms(self.now_ms);
+                for (lease, sequences) in removed.take_early() {
+                    record(Delivery::Lease { lease, session: EARLY_ACKS, deadline_at_ms, sequences: Runs::from_iter(sequences) });
+                }
+                (outcomes, Delivery::Remove { sequences: Runs::from_iter(removed.sequences), settled: removed.settled })
+            }
             Settlement::Modify(changes) => self.modify(changes),
             Settlement::Release(tokens) => (Vec::new(), self.release(tokens.iter().copied())),
             // The step defers messages itself, unless their times are outdated.
             Settlement::Defer { deferrals, .. } => (Vec::new(), self.release(deferrals.iter().map(|deferral| deferral.token))),
             Settlement::Dead { tokens, forwarded } => (Vec::new(), self.settle_dead(tokens, *forwarded)),
-        }
+        };
+        record(decision);
+        outcomes
     }
 
     /// Whether a late ack removes a message that was spilled. The window cannot tell which messages are ahead of that one, so an ack
@@ -102,7 +112,7 @@ impl Window {
         order == AckOrder::Any || self.queue.is_before_last_attempt(token.attempt)
     }
 
-    fn acknowledge(&mut self, tokens: &[LeaseToken], order: AckOrder) -> (Vec<Outcome>, Delivery) {
+    fn acknowledge(&mut self, tokens: &[LeaseToken], order: AckOrder) -> (Vec<Outcome>, Removed) {
         // With exactly-once delivery, the lease of a message that was spilled is over.
         let redirect = |token: &LeaseToken| if self.queue.config.exactly_once { *token } else { self.redirect(*token) };
         let is_recalled = |token: &&LeaseToken| self.former_position(**token).is_some() && self.removes_spilled(**token, order);
@@ -119,11 +129,10 @@ impl Window {
             }
             self.queue.acknowledge_in_order(&self.index, token, self.now_ms, &mut removed, &mut self.effects)
         };
-        let outcomes = order.settle(&tokens, acknowledge);
-        (outcomes, Delivery::Remove { sequences: Runs::from_iter(removed.sequences), settled: removed.settled })
+        (order.settle(&tokens, acknowledge), removed)
     }
 
-    /// Removes the acknowledged messages whose later lease has ended. This is a decision, because earlier releases would not derive it.
+    /// Removes the acknowledged messages that no longer have to stay. This is a decision, because earlier releases would not derive it.
     pub fn remove_due(&mut self) -> Option<Delivery> {
         let sequences = self.queue.due_removals();
         if sequences.is_empty() {
@@ -137,9 +146,8 @@ impl Window {
 
     fn modify(&mut self, changes: &[DeadlineChange]) -> (Vec<Outcome>, Delivery) {
         let genuine = (0..changes.len()).filter(|index| self.is_genuine(changes[*index].token)).collect();
-        let latest_first = self.queue.config.ordered && changes.iter().any(|change| change.deadline_ms == 0);
         let mut made = Vec::new();
-        let outcomes = self.queue.modify(changes, genuine, latest_first, self.now_ms, &mut self.effects, |change, extended| {
+        let outcomes = self.queue.modify(changes, genuine, self.now_ms, &mut self.effects, |change, extended| {
             let kind =
                 extended.map_or(LeaseChange::Nack(change.backoff), |deadline_at_ms| LeaseChange::Extend { deadline_at_ms });
             record(&mut made, change.token, kind);
@@ -185,7 +193,7 @@ impl Window {
 
     fn settle_dead(&mut self, tokens: &[LeaseToken], forwarded: bool) -> Delivery {
         let tokens: Vec<_> = tokens.iter().copied().filter(|token| self.is_genuine(*token)).collect();
-        let Removed { sequences, settled } = self.queue.held_dead(&tokens);
+        let Removed { sequences, settled, .. } = self.queue.held_dead(&tokens);
         let sequences = Runs::from_iter(sequences);
         let decision = if forwarded { Delivery::Remove { sequences, settled } } else { Delivery::Revive(sequences) };
         self.replay(&decision);
@@ -195,13 +203,16 @@ impl Window {
     pub fn replay(&mut self, decision: &Delivery) {
         match decision {
             Delivery::Lease { lease: TRANSFER, session, deadline_at_ms: from, .. } => _ = self.transfer(*from, *session),
+            Delivery::Lease { session: EARLY_ACKS, sequences, .. } => {
+                self.queue.replay_early_acks(sequences.iter(), self.now_ms, &mut self.effects);
+            }
             Delivery::Lease { lease, session, deadline_at_ms, sequences } => {
                 let sequences: Vec<u64> = sequences.iter().collect();
                 self.prepare(Need::Replay(&sequences));
                 self.queue.lease_again(&self.index, &sequences, *lease, *session, *deadline_at_ms, self.now_ms);
             }
             Delivery::Remove { sequences, settled } => {
-                let removed = Removed { sequences: sequences.iter().collect(), settled: settled.clone() };
+                let removed = Removed { sequences: sequences.iter().collect(), settled: settled.clone(), early: Vec::new() };
                 self.prepare(Need::Settle(&removed.sequences));
                 self.queue.apply_removal(&self.index, &removed, self.now_ms, &mut self.effects);
             }
@@ -219,7 +230,7 @@ impl Window {
         let applied = match change {
             LeaseChange::Extend { deadline_at_ms } => self.queue.set_deadline(token, deadline_at_ms),
             LeaseChange::Nack(backoff) => self.queue.nack(token, backoff, self.now_ms, &mut self.effects),
-            LeaseChange::Release => self.queue.release(token, &mut self.effects),
+            LeaseChange::Release => self.queue.replay_release(token, &mut self.effects),
         };
         debug_assert!(applied || matches!(change, LeaseChange::Nack(_)), "the replicas have diverged: {change:?} of {token:?}");
     }

@@ -156,7 +156,8 @@ impl<H: Host> State<H> {
             return Err(EngineError::Stale);
         }
         let has_spared = replica.spare_leases(now_ms, self.host.outages())?;
-        if has_spared && !batch.in_transaction {
+        let preempted = replica.preempt_expiry(now_ms);
+        if (has_spared || preempted.is_some()) && !batch.in_transaction {
             return Err(EngineError::Stale);
         }
         if batch.calls.iter().any(Call::is_use) || !self.sessions.is_empty() {
@@ -171,6 +172,7 @@ impl<H: Host> State<H> {
             headers,
             now_ms,
             has_spared,
+            preempted,
             used_ms: self.activity.used_ms,
             waiting_sessions: self.sessions.waiting(),
             expired_before: self.activity.expired_leases,

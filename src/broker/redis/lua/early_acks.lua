@@ -1,0 +1,156 @@
+-- Acks that arrive before those of the earlier messages of their key. broker/queue/ordering/early_acks.rs has the same rules, and
+-- their reasons.
+
+local INFINITE = require('common').INFINITE
+local key_for = require('keys')
+local get_key = require('ordering').get_key
+local keys_in = require('ordering').keys_in
+local keys_settled = require('ordering').keys_settled
+local ACKED_LATE = require('queue').ACKED_LATE
+local EARLY_ACKS = require('queue').EARLY_ACKS
+local PLACE = require('queue').PLACE
+local by = require('queue').by
+local drop = require('queue').drop
+local end_lease = require('queue').end_lease
+local forget_retry = require('queue').forget_retry
+local get_chunk = require('queue').get_chunk
+local key_of = require('queue').key_of
+local live_retry = require('queue').live_retry
+local report_ended = require('queue').report_ended
+local each = require('sets').each
+local from_marks = require('sets').from_marks
+local join = require('sets').join
+local size_of = require('sets').size_of
+local split = require('sets').split
+
+local floor = math.floor
+
+local PERIOD_MS = 60000
+
+local function deadline_of(q)
+    local deadline = (floor(q.now / PERIOD_MS) + 2) * PERIOD_MS
+    by(q, deadline)
+    return deadline
+end
+
+local function is_acked_late(q, sequence)
+    local retry = live_retry(q, sequence)
+    return retry and retry.nacked == ACKED_LATE
+end
+
+local function flag_keys(q, chunk, set)
+    local list = keys_in(q, chunk, set)
+    for _, k in ipairs(list) do
+        local key = get_key(q, k)
+        key.dirty = key.dirty or not key.has_early_acks
+        key.has_early_acks = true
+    end
+    return list
+end
+
+-- Passes a set of messages that are outstanding under this lease number to EARLY_ACKS.
+local function mark(q, c, chunk, number, set)
+    local acked = { lease = number, session = EARLY_ACKS, at = q.now, deadline = deadline_of(q), redelivered = false, set = set }
+    local kept = {}
+    for _, lease in ipairs(chunk.leases) do
+        local part, rest = nil, lease.set
+        if lease.lease == number and lease.session == EARLY_ACKS then
+            part, rest = lease.set, nil
+            acked.set = join(acked.set, part)
+        elseif lease.lease == number then
+            part, rest = split(lease.set, set)
+            if part then report_ended(q, c, lease, part) end
+        end
+
+        acked.redelivered = acked.redelivered or (part ~= nil and lease.redelivered)
+        lease.set = rest
+        kept[#kept + 1] = rest and lease
+    end
+    kept[#kept + 1] = acked
+
+    chunk.leases, chunk.dirty = kept, true
+    q.acked_early, q.available = q.acked_early + size_of(set), true
+    flag_keys(q, chunk, set)
+end
+
+-- Renews a lease of early acks. A release without those drops the flag of their keys, and can have removed the earlier messages.
+local function renew(q, chunk, lease)
+    lease.deadline, lease.text, chunk.dirty = deadline_of(q), nil, true
+    for _, k in ipairs(flag_keys(q, chunk, lease.set)) do q.unblocked[k] = true end
+end
+
+-- For the keys of a chunk: the first message that is not acknowledged, and the early acks.
+local function examine(q, c)
+    local chunk, firsts, acks = get_chunk(q, c), {}, {}
+    for _, lease in ipairs(chunk and chunk.leases or {}) do
+        each(lease.set, function(index)
+            local k = key_of(q, chunk, index)
+            if not q.unblocked[k or ''] then return end
+
+            if lease.session == EARLY_ACKS then
+                acks[k] = acks[k] or {}
+                table.insert(acks[k], index)
+            elseif index < (firsts[k] or INFINITE) and not (lease.redelivered and is_acked_late(q, c + index)) then
+                firsts[k] = index
+            end
+        end)
+    end
+    return { firsts = firsts, acks = acks, removable = {} }
+end
+
+-- The sequence of the first message in a key's line, if the leased ones must wait for it.
+local function first_behind_gap(q, k, key)
+    local place = key.gap > 0 and redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1]
+    if not place then return INFINITE end
+
+    local c, index = struct.unpack(PLACE, place)
+    return c + index
+end
+
+local function remove_set(q, c, set)
+    local chunk, kept = get_chunk(q, c), {}
+    for _, lease in ipairs(chunk.leases) do
+        local part, rest = split(lease.set, set)
+        if part then
+            end_lease(q, c, lease, part)
+            if lease.redelivered then each(part, function(index) forget_retry(q, c + index) end) end
+        end
+
+        lease.set = rest
+        kept[#kept + 1] = rest and lease
+    end
+    chunk.leases = kept
+
+    drop(q, chunk, size_of(set))
+    keys_settled(q, c, chunk, set)
+    -- That module needs `time`, which needs this one.
+    require('new_index').acknowledge_in_plan(q, c, set)
+end
+
+-- Removes the early acks that no longer wait for any message, of the keys in `q.unblocked`.
+local function remove_unblocked(q)
+    if not next(q.unblocked) then return end
+
+    local chunks = {}
+    for k in pairs(q.unblocked) do
+        local key = get_key(q, k)
+        local limit = first_behind_gap(q, k, key)
+        for at = 1, #key.out, 2 do
+            local c = key.out[at]
+            local found = chunks[c] or examine(q, c)
+            chunks[c] = found
+
+            for _, index in ipairs(found.acks[k] or {}) do
+                found.removable[index] = index < (found.firsts[k] or INFINITE) and c + index < limit or nil
+            end
+            if found.firsts[k] then break end
+        end
+    end
+
+    for c, found in pairs(chunks) do
+        if next(found.removable) then remove_set(q, c, from_marks(found.removable, 0, get_chunk(q, c).n - 1)) end
+    end
+    q.unblocked = {}
+end
+
+return { is_acked_late = is_acked_late, mark = mark, remove_unblocked = remove_unblocked, renew = renew }
