@@ -80,6 +80,7 @@ const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     controls::max_outstanding,
     controls::push_rate,
     consumption::in_flight_limit,
+    consumption::stuck_key,
     consumption::hot_key,
     consumption::unread,
     consumption::hoarding,
@@ -375,6 +376,9 @@ impl Diagnostics {
     async fn reports(&self, subscription: &Subscription) -> Result<(Consumers, Vec<Report>), ConnectorError> {
         let replies = self.peers.query::<Report>(&Query::Report(queue_ref(subscription))).await?;
         let (nodes, mut reports): (Vec<String>, Vec<Report>) = replies.received.into_iter().unzip();
+        for report in &mut reports {
+            report.consumers.iter_mut().zip(&report.sessions).for_each(|(consumer, session)| consumer.session = *session);
+        }
         let mut consumers: Vec<Consumer> = reports.iter_mut().flat_map(|report| std::mem::take(&mut report.consumers)).collect();
         export::name_workers(subscription, &mut consumers);
         // A node's report does not take message ordering into account.

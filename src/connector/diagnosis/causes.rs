@@ -248,6 +248,14 @@ causes! {
                      the retry policy ends the backoff immediately.",
             metric: "`num_blocked_ordering_keys`",
         }
+        ORDERING_KEY_STUCK {
+            name: "ordering_key_stuck",
+            when: "A key's first message has been outstanding for a minute, or for the ack deadline if that is longer, and later \
+                   ones wait for it.",
+            remedy: "Find out why the consumer that the finding names does not finish the message. Restarting that consumer \
+                     redelivers the message, and a dead-letter policy then sets it aside after its attempts.",
+            metric: "None",
+        }
         HOT_ORDERING_KEY {
             name: "hot_ordering_key",
             mark: "*",

@@ -2,9 +2,9 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::{ERROR, Facts, Finding, WARNING, causes, count, dead_letters, duration};
+use super::{ERROR, Facts, Finding, WARNING, causes, count, dead_letters, duration, sample::Sampled};
 use crate::{
-    broker::{DeliveryState, common::fair_share::FairShare},
+    broker::{DeliveryState, LeaseStart, common::fair_share::FairShare},
     connector::{
         observer::activity::{Consumer, ConsumerKind, Wait},
         resources::redis_stream::is_labelled,
@@ -41,6 +41,10 @@ impl Facts {
             _ => message.publish_time_ms.max(redelivered_ms),
         });
         delivered_ms.min().map(|at_ms| self.since(at_ms))
+    }
+
+    fn stall_ms(&self) -> u64 {
+        STALL_MS.max(u64::from(self.subscription.ack_deadline_seconds) * 1000)
     }
 
     pub(super) fn describe_last_ack(&self) -> String {
@@ -112,6 +116,48 @@ pub(super) fn in_flight_limit(facts: &Facts) -> Option<Finding> {
     })
 }
 
+/// The oldest message that has held up its ordering key for long, with its lease and the later messages of the key in the sample.
+fn stuck_message(facts: &Facts) -> Option<(&Sampled, LeaseStart, u64)> {
+    if !facts.subscription.enable_message_ordering {
+        return None;
+    }
+    let mut keys: BTreeMap<_, (&Sampled, u64)> = BTreeMap::new();
+    for message in &facts.sample {
+        let Some(key) = &message.ordering_key else { continue };
+        keys.entry(key).and_modify(|(_, later)| *later += 1).or_insert((message, 0));
+    }
+
+    // The first message of a busy key may only have waited in its client's buffer. Then a message that was leased no later has
+    // been acknowledged recently.
+    let lowest_acked = facts.reports.iter().filter_map(|report| report.lowest_acked_lease).min();
+    let stuck = keys.into_values().filter_map(|(first, later)| {
+        let DeliveryState::Leased { began, .. } = first.standing else { return None };
+        let is_stuck = facts.since(began.at_ms) >= facts.stall_ms() && lowest_acked.is_none_or(|lease| lease > began.lease);
+        (is_stuck && later > 0).then_some((first, began, later))
+    });
+    stuck.min_by_key(|(first, ..)| first.place)
+}
+
+pub(super) fn stuck_key(facts: &Facts) -> Option<Finding> {
+    let (message, began, later) = stuck_message(facts)?;
+    let key = facts.quote(message.ordering_key.as_ref()?);
+    let held = duration(facts.since(began.at_ms));
+
+    let is_holder = |stream: &&Consumer| stream.kind == ConsumerKind::StreamingPull && stream.session == began.session;
+    let holder = facts.connected.consumers.iter().find(is_holder).map(describe);
+    Some(Finding {
+        cause: causes::ORDERING_KEY_STUCK,
+        severity: WARNING,
+        summary: format!("Message {} has been outstanding for {held}, and holds up its ordering key.", message.message_id),
+        evidence: vec![
+            format!("It has the key {key}, as do {} among the oldest.", count(later, "later message")),
+            holder.unwrap_or_else(|| {
+                "No open stream has it, so it went to a Pull call, a push or a stream that has closed.".into()
+            }),
+        ],
+    })
+}
+
 pub(super) fn hot_key(facts: &Facts) -> Option<Finding> {
     if !facts.subscription.enable_message_ordering || !facts.is_lagging() || facts.connected.consumers.is_empty() {
         return None;
@@ -126,7 +172,8 @@ pub(super) fn hot_key(facts: &Facts) -> Option<Finding> {
     let sampled = facts.sample.len() as u64;
     let (key, (messages, failing)) = keys.into_iter().find(|(_, (messages, _))| messages * 2 > sampled)?;
     let key = key?;
-    (!failing && messages >= MIN_IMBALANCE).then(|| Finding {
+    let is_stuck = stuck_message(facts).is_some_and(|(message, ..)| message.ordering_key.as_ref() == Some(key));
+    (!failing && !is_stuck && messages >= MIN_IMBALANCE).then(|| Finding {
         cause: causes::HOT_ORDERING_KEY,
         severity: WARNING,
         summary: "One ordering key dominates the backlog, and only one consumer at a time can process it.".into(),
@@ -144,17 +191,17 @@ pub(super) fn hoarding(facts: &Facts) -> Option<Finding> {
     let is_idle = |consumer: &&Consumer| consumer.kind == ConsumerKind::StreamingPull && consumer.outstanding_messages == 0;
     let idle = consumers.iter().filter(is_idle).count() as u64;
     let held_ms = facts.longest_held_ms()?.min(largest.connected_seconds * 1000);
-    let stall_ms = STALL_MS.max(u64::from(facts.subscription.ack_deadline_seconds) * 1000);
     let (cause, summary) = if idle > 0
         && largest.outstanding_messages >= MIN_IMBALANCE
         && held_ms >= LAG_MS
         && hot_key(facts).is_none()
+        && stuck_message(facts).is_none()
     {
         (
             causes::ONE_STREAM_HOARDING,
             format!("One stream holds {} messages, leaving {} idle.", largest.outstanding_messages, count(idle, "other stream")),
         )
-    } else if held_ms.min(facts.since(facts.latest(|report| report.acked_ms))) >= stall_ms {
+    } else if held_ms.min(facts.since(facts.latest(|report| report.acked_ms))) >= facts.stall_ms() {
         (causes::NOTHING_ACKNOWLEDGED, "Consumers hold messages without acknowledging any.".into())
     } else {
         return None;
@@ -171,17 +218,19 @@ pub(super) fn flow_control(facts: &Facts) -> Option<Finding> {
     let streams: Vec<_> =
         facts.connected.consumers.iter().filter(|consumer| consumer.kind == ConsumerKind::StreamingPull).collect();
     let all_limited = !streams.is_empty() && streams.iter().all(|stream| stream.at_limit);
-    (all_limited && facts.is_lagging() && facts.waiting() > 0 && hot_key(facts).is_none()).then(|| Finding {
-        cause: causes::FLOW_CONTROL_LIMIT,
-        severity: WARNING,
-        summary: "Every stream is at its flow control limit.".into(),
-        evidence: streams
-            .into_iter()
-            .take(MAX_LISTED_STREAMS)
-            .map(describe)
-            .chain([facts.describe_last_ack(), facts.describe_backlog()])
-            .collect(),
-    })
+    (all_limited && facts.is_lagging() && facts.waiting() > 0 && hot_key(facts).is_none() && stuck_message(facts).is_none()).then(
+        || Finding {
+            cause: causes::FLOW_CONTROL_LIMIT,
+            severity: WARNING,
+            summary: "Every stream is at its flow control limit.".into(),
+            evidence: streams
+                .into_iter()
+                .take(MAX_LISTED_STREAMS)
+                .map(describe)
+                .chain([facts.describe_last_ack(), facts.describe_backlog()])
+                .collect(),
+        },
+    )
 }
 
 pub(super) fn unread(facts: &Facts) -> Option<Finding> {

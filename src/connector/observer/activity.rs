@@ -83,6 +83,9 @@ pub(crate) struct Consumer {
     pub max_outstanding_messages: u64,
     pub max_outstanding_bytes: u64,
     pub at_limit: bool,
+    /// The low half of a stream's session ID. Nodes send it in [`Report::sessions`].
+    #[serde(skip)]
+    pub session: u32,
 }
 
 impl Consumer {
@@ -153,6 +156,7 @@ impl Connection {
         let OpenStream { client, session, limits, unread_messages, is_paused } = &**stream;
         let (outstanding_messages, outstanding_bytes) = (session.outstanding_messages(), session.outstanding_bytes());
         Consumer {
+            session: session.id as u32,
             principal: client.principal.clone(),
             client_id: client.id.clone(),
             address: client.address.clone(),
@@ -233,6 +237,10 @@ impl MissedTimes {
     }
 }
 
+/// Acks are remembered in periods of this length, for [`ACKS_REMEMBERED_MS`].
+const ACK_PERIOD_MS: u64 = 10_000;
+const ACKS_REMEMBERED_MS: u64 = 60_000;
+
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -243,6 +251,12 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub(in crate::connector) struct Report {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub consumers: Vec<Consumer>,
+    /// The [session](Consumer::session) of each consumer.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sessions: Vec<u32>,
+    /// The lowest lease number among the acks of about the last minute, if the subscription is ordered.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lowest_acked_lease: Option<u64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub waits: Vec<Wait>,
     #[serde(skip_serializing_if = "is_default")]
@@ -286,6 +300,8 @@ struct Details {
     pulls: Vec<(Option<String>, u64)>,
     /// By session.
     waits: BTreeMap<u64, Wait>,
+    /// The lowest lease number among the acks of each of the last periods of [`ACK_PERIOD_MS`], by the period's start.
+    acked_leases: BTreeMap<u64, u64>,
     dead_letters: DeadLetters,
     excluded_sample: Option<Protected<Attributes, FromTopic>>,
     transform: Failure,
@@ -294,7 +310,7 @@ struct Details {
     times_beyond_retention: MissedTimes,
 }
 
-/// Apart from Pull, successful requests update only the atomic fields, once per batch.
+/// Apart from Pull and ordered acks, successful requests update only the atomic fields, once per batch.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     /// Messages that the filter has excluded since the last scrape.
@@ -367,6 +383,12 @@ impl Activity {
 
     pub fn acked(&self, now_ms: u64) {
         self.acked_ms.store(now_ms, Relaxed);
+    }
+
+    pub fn acked_lease(&self, lease: u64, now_ms: u64) {
+        let leases = &mut self.details.lock().acked_leases;
+        leases.retain(|start_ms, _| start_ms.abs_diff(now_ms) < ACKS_REMEMBERED_MS);
+        leases.entry(now_ms - now_ms % ACK_PERIOD_MS).and_modify(|lowest| *lowest = lease.min(*lowest)).or_insert(lease);
     }
 
     pub fn nacked(&self, count: usize, now_ms: u64) {
@@ -479,7 +501,10 @@ impl Activity {
                 ..Consumer::default()
             });
         }
+        let acked_leases = details.acked_leases.range(now_ms.saturating_sub(ACKS_REMEMBERED_MS)..);
         Report {
+            sessions: consumers.iter().map(|consumer| consumer.session).collect(),
+            lowest_acked_lease: acked_leases.map(|(_, lease)| *lease).min(),
             consumers,
             waits: details.waits.values().cloned().collect(),
             acked_ms: self.acked_ms.load(Relaxed),

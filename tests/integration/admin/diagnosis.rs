@@ -33,6 +33,7 @@ for_one_backend!(
     #[ignore = "needs libfaketime; run tests/run"]
     a_source_of_dead_letters_recovers,
     stalled_and_slow_consumers_are_diagnosed,
+    a_stuck_key_is_told_from_a_busy_one,
     viewing_does_not_count_as_use
 );
 
@@ -472,6 +473,24 @@ async fn stalled_and_slow_consumers_are_diagnosed(backend: Backend) {
     site.expect(&at_limits, &["consumer_hoarding"], &["4 of 4 messages"]).await;
     site.api.take(&slow).await;
     site.expect(&slow, &["slow_consumers"], &["behind"]).await;
+}
+
+async fn a_stuck_key_is_told_from_a_busy_one(backend: Backend) {
+    let site = Site::launch(backend, &[], true).await;
+    let ordered = |s: &mut Subscription| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 10);
+    let (stuck, busy) = (site.stage("stuck", 30, ordered).await, site.stage("busy", 30, ordered).await);
+    let (mut hung, mut slow) = (site.hold(&stuck, 1000, 0).await, site.hold(&busy, 1000, 0).await);
+    let (held, buffered) = (hung.messages(30).await, slow.messages(30).await);
+    site.set_clock(100);
+
+    // The other keys of the subscription flow.
+    site.api.publish(&site.api.topic("stuck"), [message("other").key("other")]).await;
+    site.api.ack(&busy, &buffered[..1]).await;
+    site.expect(&busy, &["hot_ordering_key"], &["29 of the 29"]).await;
+
+    let causes = ["ordering_key_stuck"];
+    site.api.ack(&stuck, [&hung.message().await]).await;
+    site.expect(&stuck, &causes, &[held[0].id(), "'secret-key'", "29 later messages", "'holder-0'", "outstanding for 1"]).await;
 }
 
 async fn viewing_does_not_count_as_use(backend: Backend) {
