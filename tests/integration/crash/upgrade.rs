@@ -1,6 +1,7 @@
 //! A rolling upgrade from a released binary and a rollback to it, under the auditor. `tests/support/steps/upgrade` runs these
 //! tests.
 
+mod early_acks;
 mod encryption;
 
 use std::{path::Path, sync::Arc, time::Duration};
