@@ -117,7 +117,7 @@ async fn a_key_stays_with_one_node_at_a_time(backend: Backend) {
     api.publish(&topic, [message("m2").key("k")]).await;
     api.publish(&topic, [message("m3").key("k")]).await;
     assert_eq!(texts(&first.messages(2).await), ["m2", "m3"]);
-    assert!(second.try_message(Duration::from_millis(300)).await.is_none());
+    assert!(!second.delivers().await);
     assert_eq!(held.text(), "m1");
     // The first node's client goes away; its leases end and the key moves over, in order.
     drop(first);

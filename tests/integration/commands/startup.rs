@@ -162,7 +162,7 @@ async fn what_old_consumers_hold_is_not_the_new_ones_after_a_restart(backend: Ba
     let mut stream = stream.await;
     let own = stream.message().await;
     api.ack(&plain, &held).await;
-    assert!(stream.try_message(Duration::from_millis(300)).await.is_none(), "more than the stream's limit");
+    assert!(!stream.delivers().await, "more than the stream's limit");
     stream.ack(&own);
     stream.message().await;
 }

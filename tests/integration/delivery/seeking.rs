@@ -1,6 +1,6 @@
 //! Seek, snapshots and retention.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use landline::api::proto::pubsub::{
     CreateSnapshotRequest, DeadLetterPolicy, DeleteSnapshotRequest, GetSnapshotRequest, ListSnapshotsRequest,
@@ -314,7 +314,7 @@ async fn a_seek_brings_back_nothing_that_the_filter_keeps_out(backend: Backend) 
                 }
                 got.sort_unstable();
                 assert_eq!(got, expected, "{target:?}");
-                assert!(stream.try_message(Duration::from_millis(300)).await.is_none(), "{target:?}");
+                assert!(!stream.delivers().await, "{target:?}");
             }
         }
     }

@@ -47,7 +47,7 @@ async fn an_expired_or_nacked_message_frees_its_slot(backend: Backend) {
     api.publish_texts(&topic, &["m1", "m2"]).await;
     for round in 0..3 {
         let received = stream.message().await;
-        assert!(stream.try_message(Duration::from_millis(300)).await.is_none(), "above the limit of one");
+        assert!(!stream.delivers().await, "above the limit of one");
         match round {
             0 => stream.send(deadlines(&[(&received.ack_id, 1)])),
             1 => stream.nack(&received),
@@ -94,7 +94,7 @@ async fn a_message_larger_than_the_byte_limit_is_delivered(backend: Backend) {
     api.publish(&topic, [message(vec![b'x'; 1 << 20])]).await;
     api.publish(&topic, [message("small")]).await;
     let first = stream.message().await;
-    assert!(stream.try_message(Duration::from_millis(300)).await.is_none(), "above the byte limit");
+    assert!(!stream.delivers().await, "above the byte limit");
     stream.ack(&first);
     stream.message().await;
 
@@ -301,8 +301,8 @@ async fn inflight_is_capped(backend: Backend) {
         received.push(message);
     }
     assert!(api.pull_now(&subscription, 10).await.is_empty());
-    assert!(first.try_message(Duration::from_millis(300)).await.is_none());
-    assert!(second.try_message(Duration::from_millis(300)).await.is_none());
+    assert!(!first.delivers().await);
+    assert!(!second.delivers().await);
     api.ack(&subscription, &received[..2]).await;
     for _ in 0..2 {
         futures::future::select_all([Box::pin(first.message()), Box::pin(second.message())]).await;
