@@ -395,6 +395,21 @@ mod tests {
     }
 
     #[test]
+    fn the_system_certificates_in_the_environment_allow_no_weaker_mode() {
+        let parse = |mode: &str| {
+            Url::parse_in(&format!("postgres://h/d?sslmode={mode}"), &|name| (name == "PGSSLROOTCERT").then(|| "system".into()))
+        };
+
+        for mode in ["disable", "allow", "prefer", "require", "verify-ca"] {
+            let error = parse(mode).err().unwrap();
+            assert!(error.contains("requires sslmode=verify-full") && error.contains("PGSSLROOTCERT"), "{mode}: {error}");
+        }
+        for mode in ["", "verify-full", "prefer&sslrootcert="] {
+            assert!(parse(mode).is_ok(), "{mode}");
+        }
+    }
+
+    #[test]
     fn a_password_in_a_service_file_is_read_for_each_connection() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "[a]\nhost=h\npassword=old\n").unwrap();

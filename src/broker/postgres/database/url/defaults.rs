@@ -109,7 +109,6 @@ pub fn add_demands(given: &mut Parameters, environment: Environment<'_>) -> Vec<
         ("sslmode" | "channel_binding" | "gssencmode" | "sslcertmode", "disable" | "allow" | "prefer") => false,
         // `system` implies verify-full, and conflicts with every other mode.
         ("sslmode", _) => given.get("sslrootcert").is_none_or(|file| file != "system"),
-        ("sslrootcert", "system") => !given.contains_key("sslmode"),
         ("channel_binding" | "gssencmode" | "sslcertmode" | "ssl_min_protocol_version", _) => true,
         ("sslrootcert" | "sslcrl" | "sslcrldir" | "require_auth" | "requirepeer", _) => true,
         _ => false,
