@@ -106,6 +106,10 @@ move_from: ""
 # Values: none, fsync or replicas:N (N from 1 to 16)
 durability: ""
 
+# What you vouch for where a node cannot verify that Redis or PostgreSQL keeps confirmed messages, or the loss that you accept. The error that rejects a server names the declaration for it.
+# Values: appendfsync-always, accept-unsynced, managed-storage or archiver:NAME, separated by commas, or empty
+durability_declarations: ""
+
 # Connect topics and subscriptions labelled `redis-stream=true` to plain Redis streams, which IAM does not protect.
 # Values: true or false
 redis_streams: false

@@ -65,6 +65,7 @@ moveFromEmbedded: false
 settings: {}
 #  AUTH: enforce
 #  DEFAULT_ACK_DEADLINE_SECONDS: 30
+#  DURABILITY_DECLARATIONS: appendfsync-always
 
 # Schemas, topics, subscriptions and policies to create before a pod is ready, in the format of PRELOAD_FILE.
 # Existing resources are not changed unless settings.PRELOAD_EXISTING is merge or update.

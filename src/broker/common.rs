@@ -3,6 +3,7 @@
 pub(crate) mod batcher;
 pub(crate) mod bits;
 pub(crate) mod clock;
+pub(crate) mod declarations;
 pub(crate) mod durability;
 pub(crate) mod fair_share;
 pub(crate) mod grace;

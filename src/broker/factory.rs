@@ -14,7 +14,7 @@ use super::{
     redis,
 };
 pub(crate) use super::{
-    common::{durability::Probed, url_file},
+    common::{declarations, durability::Probed, url_file},
     embedded::log::create_data_directory,
     postgres::external as external_postgres,
 };
@@ -41,6 +41,7 @@ pub enum Durability {
 pub(crate) struct Options {
     /// `None` leaves the choice to the engine.
     pub durability: Option<Durability>,
+    pub declarations: declarations::Declarations,
     /// The caller will tell the engine of [outages](super::common::outages), and no lease expires until then.
     pub expects_service: bool,
 }
@@ -107,13 +108,13 @@ impl<'u> Location<'u> {
         }
     }
 
-    /// Finds out which guarantee a node would give, without changing anything in the broker.
+    /// Finds out which guarantee a node would give. It writes at most one temporary key to the broker.
     pub(crate) async fn probe(self, options: &Options) -> Result<Probed, EngineError> {
         match self {
             Self::Embedded(_) => Ok(Probed::Suitable(Guarantee::local(Some(options.durability != Some(Durability::None))))),
             Self::Memory => Ok(Probed::Suitable(Guarantee::local(None))),
-            Self::Postgres(url) => postgres::probe(url, postgres_options(options).durability).await,
-            Self::Redis(url) => redis::probe(url, redis_options(options).durability).await,
+            Self::Postgres(url) => postgres::probe(url, postgres_options(options)).await,
+            Self::Redis(url) => redis::probe(url, redis_options(options)).await,
         }
     }
 
@@ -197,6 +198,7 @@ fn server_durability(options: &Options) -> durability::Durability {
 fn postgres_options(options: &Options) -> postgres::Options {
     postgres::Options {
         durability: server_durability(options),
+        declarations: options.declarations.clone(),
         expects_service: options.expects_service,
         ..postgres::Options::default()
     }
@@ -205,6 +207,7 @@ fn postgres_options(options: &Options) -> postgres::Options {
 fn redis_options(options: &Options) -> redis::Options {
     redis::Options {
         durability: server_durability(options),
+        declarations: options.declarations.clone(),
         expects_service: options.expects_service,
         ..redis::Options::default()
     }

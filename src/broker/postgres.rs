@@ -56,7 +56,7 @@ use super::{
     EngineError, Event, Expect, Filter, Guarantee, Health, Kind, LeaseState, LeaseToken, Leased, Listing, Metric, Outcome, Peek,
     PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
-    common::{outages::Outages, url_file::BrokerUrl},
+    common::{declarations::Declarations, outages::Outages, url_file::BrokerUrl},
     engine::{
         bulk::Bulk,
         outbox::Outbox,
@@ -72,10 +72,19 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     pub durability: Durability,
+    pub declarations: Declarations,
     /// Replaces the database's clock, for tests.
     pub manual_clock: Option<Arc<AtomicU64>>,
     /// No lease expires until the caller has told the engine of outages.
     pub expects_service: bool,
+}
+
+impl Options {
+    fn url(&self, url: BrokerUrl<'_>) -> Result<Url, EngineError> {
+        let mut url = Url::parse(url).map_err(EngineError::Unavailable)?;
+        url.declarations = self.declarations.clone();
+        Ok(url)
+    }
 }
 
 /// Validates a URL and reads the files that it names.
@@ -130,7 +139,7 @@ impl Postgres {
     }
 
     fn new(url: BrokerUrl<'_>, options: Options, is_read_only: bool) -> Result<Self, EngineError> {
-        let url = Url::parse(url).map_err(EngineError::Unavailable)?;
+        let url = options.url(url)?;
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, MAX_THREADS);
         let runtime = runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("postgres").enable_all().build();
         let runtime = runtime.map_err(|error| EngineError::Unavailable(format!("cannot start threads: {error}")))?;

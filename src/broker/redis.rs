@@ -67,6 +67,7 @@ use super::{
 };
 use crate::{budget::Pools, model::EncodedMessage};
 
+pub use super::common::declarations::Declarations;
 pub use durability::Durability;
 pub(crate) use inspect::describe_subscription;
 pub(crate) use verify::verify;
@@ -79,9 +80,9 @@ pub(crate) fn check_url(url: BrokerUrl<'_>) -> Result<(), String> {
     Address::parse(url)?.tls.filter(address::Tls::names_files).map_or(Ok(()), |tls| tls.config().map(drop))
 }
 
-/// Reads the guarantee that a node would give on these servers, without writing to them.
-pub(crate) async fn probe(url: BrokerUrl<'_>, durability: Durability) -> Result<Probed, EngineError> {
-    Shards::probe(Address::parse(url).map_err(EngineError::Unavailable)?, durability).await
+/// Reads the guarantee that a node would give on these servers.
+pub(crate) async fn probe(url: BrokerUrl<'_>, options: Options) -> Result<Probed, EngineError> {
+    Shards::probe(options.address(url)?, options.durability).await
 }
 
 /// Makes a store of an earlier release share payloads, after which that release cannot use it.
@@ -97,10 +98,20 @@ pub(crate) async fn enable_sharing(url: BrokerUrl<'_>, options: Options) -> Resu
 pub struct Options {
     /// What a confirmed write survives.
     pub durability: Durability,
+    /// What the operator states about the servers.
+    pub declarations: Declarations,
     /// Milliseconds since the epoch that stand in for the servers' clock, so that tests can let days pass at once.
     pub set_clock: Option<Arc<AtomicU64>>,
     /// No lease expires until the caller has told the engine of outages.
     pub expects_service: bool,
+}
+
+impl Options {
+    fn address(&self, url: BrokerUrl<'_>) -> Result<Address, EngineError> {
+        let mut address = Address::parse(url).map_err(EngineError::Unavailable)?;
+        address.declarations = self.declarations.clone();
+        Ok(address)
+    }
 }
 
 /// The engine.

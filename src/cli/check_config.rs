@@ -96,6 +96,9 @@ fn effective_durability(probed: &Result<Probed, ProbeError>) -> String {
     };
 
     let mut text = format!("# effective durability: {summary}\n");
+    if let Ok(Probed::Suitable(guarantee)) = probed {
+        text.extend(guarantee.declared.iter().map(|claim| format!("# declared: {}\n", printable(claim))));
+    }
     text.extend(warnings.iter().map(|warning| format!("# warning: {}\n", printable(warning))));
     text
 }

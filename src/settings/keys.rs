@@ -5,6 +5,7 @@ use super::{
     value::{self, bytes, integer, seconds, text},
 };
 use crate::{
+    broker::factory::declarations::{self, Declarations},
     connector::Scope,
     model::{TopicName, quota::Quota},
     util::text_file::scalar::boolean,
@@ -236,6 +237,13 @@ pub static KEYS: &[Key] = &[
         about: "What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL). Redis replicas are awaited unless this is none. If unset, the embedded broker syncs, and a node rejects a Redis or PostgreSQL on which one failure would lose messages; fsync rejects any server that does not sync every write.",
         set: |s, v| store(&mut s.broker.durability, Durability::parse(v).map(Some)),
         get: |s| s.broker.durability.map(|durability| durability.to_string()).unwrap_or_default(),
+    },
+    Key {
+        name: declarations::SETTING,
+        range: declarations::FORM,
+        about: "What you vouch for where a node cannot verify that Redis or PostgreSQL keeps confirmed messages, or the loss that you accept. The error that rejects a server names the declaration for it.",
+        set: |s, v| store(&mut s.broker.declarations, Declarations::parse(v)),
+        get: |s| s.broker.declarations.to_string(),
     },
     Key {
         name: "REDIS_STREAMS",

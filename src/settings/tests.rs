@@ -101,6 +101,11 @@ fn each_range_ends_where_it_says() {
             &["embedded:", "memory:x", "redis:h", "redis://", "http://h", "/data", ""],
         ),
         ("DURABILITY", &["none", "fsync"], &["replicas:0", "replicas:17", "replicas", "disk"]),
+        (
+            "DURABILITY_DECLARATIONS",
+            &["", "appendfsync-always", "Accept-Unsynced, managed-storage,archiver:WAL G"],
+            &["everysec", "archiver", "archiver:", "managed-storage:no"],
+        ),
         ("LOG", &["off", "debug", "warn,landline=trace"], &["verbose", "landline=loud", ""]),
         ("LOG_FORMAT", &["text", "json"], &["xml"]),
         ("PRELOAD_EXISTING", &["keep", "merge", "update"], &["replace"]),

@@ -77,7 +77,11 @@ impl Config {
     }
 
     pub fn engine_options(&self) -> factory::Options {
-        factory::Options { durability: self.broker.durability, expects_service: false }
+        factory::Options {
+            durability: self.broker.durability,
+            declarations: self.broker.declarations.clone(),
+            expects_service: false,
+        }
     }
 
     /// The file of the service accounts' public keys. By default it is in the embedded broker's directory.
@@ -172,6 +176,7 @@ pub(crate) struct BrokerConfig {
     pub move_from: PathBuf,
     /// `None` leaves the choice to the engine.
     pub durability: Option<Durability>,
+    pub declarations: factory::declarations::Declarations,
     /// An environment variable that names another broker than the default, and the setting that it was probably meant for.
     pub ignored_choice: Option<(String, &'static str)>,
 }
@@ -190,6 +195,7 @@ impl Default for BrokerConfig {
             followed_file: None,
             move_from: PathBuf::new(),
             durability: None,
+            declarations: Default::default(),
             ignored_choice: None,
         }
     }

@@ -383,6 +383,7 @@ class Chart(unittest.TestCase):
             keys = set(re.findall(r"^\| ([A-Z_]+) \| .*\| .*\| .*\|$", file.read(), re.MULTILINE))
         self.assertLess(OWN_SETTINGS, keys)
         settings = dict.fromkeys(keys - OWN_SETTINGS, "") | {"AUTH": "off", "ADMIN_HOSTS": "console.example"}
+        settings["DURABILITY_DECLARATIONS"] = "accept-unsynced"
         self.assertEqual(keys, set(self.settings({"settings": settings})))
 
     def test_the_password_of_the_console_is_a_file_of_a_secret(self):

@@ -25,6 +25,7 @@ BROKER_URL: "embedded:PATH, memory:, postgres://, redis://, rediss://, redis+clu
 BROKER_URL_FILE: "the path of a file, or empty"
 MOVE_FROM: "the path of a directory, or empty"
 DURABILITY: "none, fsync or replicas:N (N from 1 to 16)"
+DURABILITY_DECLARATIONS: "appendfsync-always, accept-unsynced, managed-storage or archiver:NAME, separated by commas, or empty"
 REDIS_STREAMS: "true or false"
 REDIS_STREAMS_MAX_LENGTH: "1..4294967295"
 TLS_CERT_FILE: "the path of a PEM file, or empty"

@@ -49,11 +49,13 @@ env:
 {{- else }}
 - {name: CONNECTORS_GCP_BROKER_URL, value: {{ ternary "embedded:/data" .Values.redis.url (eq .Values.mode "embedded") | quote }}}
 {{- end }}
-{{- with .Values.settings.DURABILITY }}
-- {name: CONNECTORS_GCP_DURABILITY, value: {{ quote . }}}
+{{- range $key := list "DURABILITY" "DURABILITY_DECLARATIONS" }}
+{{- with get $.Values.settings $key }}
+- {name: CONNECTORS_GCP_{{ $key }}, value: {{ quote . }}}
 {{- end }}
-{{- with (.Values.secretSettings).DURABILITY }}
-- {name: CONNECTORS_GCP_DURABILITY, valueFrom: {secretKeyRef: {{ toJson . }}}}
+{{- with get ($.Values.secretSettings | default dict) $key }}
+- {name: CONNECTORS_GCP_{{ $key }}, valueFrom: {secretKeyRef: {{ toJson . }}}}
+{{- end }}
 {{- end }}
 {{- /* Other settings may be valid only together with those in the nodes' ConfigMap. */}}
 {{- range .Values.extraEnv }}

@@ -56,6 +56,11 @@ spec:
         {{- with include "landline.brokerEnv" . | trim }}
         {{- . | nindent 8 }}
         {{- end }}
+        {{- /* Not in the ConfigMap, which a pod of the previous release reads if it restarts during a rollout. */}}
+        {{- with .Values.settings.DURABILITY_DECLARATIONS }}
+        - name: CONNECTORS_GCP_DURABILITY_DECLARATIONS
+          value: {{ quote . }}
+        {{- end }}
         {{- if include "landline.moving" . }}
         - name: CONNECTORS_GCP_MOVE_FROM
           value: /data

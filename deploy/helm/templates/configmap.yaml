@@ -72,7 +72,7 @@ data:
   {{- with compact $hosts }}
   CONNECTORS_GCP_ADMIN_HOSTS: {{ join "," . | quote }}
   {{- end }}
-  {{- range $key, $value := omit .Values.settings "ADMIN_HOSTS" }}
+  {{- range $key, $value := omit .Values.settings "ADMIN_HOSTS" "DURABILITY_DECLARATIONS" }}
   CONNECTORS_GCP_{{ $key }}: {{ $value | quote }}
   {{- end }}
 {{- if .Values.preload }}

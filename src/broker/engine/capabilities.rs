@@ -37,6 +37,8 @@ pub struct Guarantee {
     pub replicas: u32,
     /// Ways in which confirmed messages can still be lost, each with its remedy.
     pub risks: Vec<String>,
+    /// The operator's declarations that stand in for a check, each with what it claims.
+    pub declared: Vec<String>,
 }
 
 impl Guarantee {
@@ -47,15 +49,18 @@ impl Guarantee {
             Some(false) => Some("a crash loses recent writes: set DURABILITY=fsync"),
             Some(true) => None,
         };
-        Self { fsync: risk.is_none(), replicas: 0, risks: risk.into_iter().map(str::to_owned).collect() }
+        Self { fsync: risk.is_none(), risks: risk.into_iter().map(str::to_owned).collect(), ..Self::default() }
     }
 
     /// What holds for a write that may go to either of two servers.
     pub(crate) fn weakest(self, other: Self) -> Self {
-        let mut risks = [self.risks, other.risks].concat();
-        risks.sort();
-        risks.dedup();
-        Self { fsync: self.fsync && other.fsync, replicas: self.replicas.min(other.replicas), risks }
+        let [risks, declared] = [[self.risks, other.risks], [self.declared, other.declared]].map(|lists| {
+            let mut all = lists.concat();
+            all.sort();
+            all.dedup();
+            all
+        });
+        Self { fsync: self.fsync && other.fsync, replicas: self.replicas.min(other.replicas), risks, declared }
     }
 }
 

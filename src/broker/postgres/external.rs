@@ -9,7 +9,10 @@ use tokio_postgres::{Client, error::SqlState};
 use super::database::{Database, Pooled, connection::IDENTITY, durability::Durability, stalls, url::Url};
 pub use super::database::{describe, stalls::mark};
 use crate::{
-    broker::{EngineError, Findings},
+    broker::{
+        EngineError, Findings,
+        common::declarations::{DATASET_KEY, Declarations},
+    },
     util::retry::Throttle,
 };
 
@@ -46,8 +49,9 @@ pub struct Session {
 
 impl Server {
     /// Contacts no server. Connections will run on `runtime`.
-    pub fn new(url: &str, runtime: Handle) -> Result<Self, String> {
+    pub fn new(url: &str, declarations: Declarations, runtime: Handle) -> Result<Self, String> {
         let mut url = Url::parse(url)?;
+        (url.declarations, url.declared_in) = (declarations, DATASET_KEY);
         url.oldest_server_version = OLDEST_SERVER_VERSION;
         if !url.has_pool_size {
             url.pool_size = DEFAULT_POOL_SIZE;

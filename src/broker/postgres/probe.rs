@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
 
 use super::{
-    acceptance,
-    database::{Database, Server, connection::Connection, durability::Durability, url::Url},
+    Options, acceptance,
+    database::{Database, Server, connection::Connection},
     migrations,
 };
 use crate::broker::{
@@ -15,8 +15,8 @@ use crate::broker::{
 };
 
 /// Connects, and reports the effective durability or why a node would reject the server.
-pub(crate) async fn probe(url: BrokerUrl<'_>, durability: Durability) -> Result<Probed, EngineError> {
-    let database = Database::new(Url::parse(url).map_err(EngineError::Unavailable)?, durability, Handle::current())?;
+pub(crate) async fn probe(url: BrokerUrl<'_>, options: Options) -> Result<Probed, EngineError> {
+    let database = Database::new(options.url(url)?, options.durability, Handle::current())?;
     let connection = match database.get().await {
         Err(error) if is_rejected(&database.server) => return Ok(Probed::Unsuitable(error)),
         connected => connected?,

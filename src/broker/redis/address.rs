@@ -13,7 +13,10 @@ use redis::RedisConnectionInfo;
 use rustls::{ClientConfig, pki_types::ServerName};
 
 use crate::{
-    broker::common::url_file::{self, BrokerUrl},
+    broker::common::{
+        declarations::Declarations,
+        url_file::{self, BrokerUrl},
+    },
     tls::{self, Trust},
     util::text_file::reloaded::Reloaded,
 };
@@ -56,6 +59,8 @@ pub struct Address {
     pub tls: Option<Tls>,
     /// A service keeps the data through a restart, by means that a node cannot see.
     pub has_managed_persistence: bool,
+    /// They come from the settings, never from the URL.
+    pub declarations: Declarations,
     credentials: Arc<Reloaded<Credentials>>,
 }
 
@@ -224,7 +229,8 @@ impl Address {
         let written = Credentials { username, password, sentinel_user, sentinel_password };
         let credentials = Arc::new(written.clone().reloaded(url, endpoints.clone()));
         let tls = tls.then_some(files);
-        Ok((Self { arrangement, endpoints, database: database.into(), tls, has_managed_persistence, credentials }, written))
+        let (database, declarations) = (database.into(), Declarations::default());
+        Ok((Self { arrangement, endpoints, database, tls, has_managed_persistence, declarations, credentials }, written))
     }
 
     /// The current credentials and the database for data servers. Call it for each connection.

@@ -16,12 +16,13 @@ mod probe;
 mod replication;
 mod request;
 mod sentinels;
+mod sync_test;
 
 use std::{
     collections::HashMap,
     sync::{
         Arc, Weak,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -84,6 +85,8 @@ pub struct Shards {
     sentinel_epoch: AtomicU64,
     sentinel_membership: Mutex<Membership>,
     sentinel_warnings: Throttle,
+    /// Any primary has had a replica since this node started.
+    has_seen_replica: AtomicBool,
     /// Stands in while no primary has been examined, as when a failover has replaced them all.
     last_guarantee: Mutex<Guarantee>,
     /// Wakes the one task that asks the Cluster or the Sentinels for the current primaries.
@@ -105,6 +108,7 @@ impl Shards {
             sentinel_epoch: AtomicU64::new(0),
             sentinel_membership: Mutex::default(),
             sentinel_warnings: Throttle::default(),
+            has_seen_replica: AtomicBool::new(false),
             last_guarantee: Mutex::default(),
             topology_stale: Arc::default(),
             happened,
@@ -296,7 +300,7 @@ impl Shards {
     pub fn guarantee(&self) -> Guarantee {
         let of_link = |link: &Arc<Link>| {
             let status: Status = link.status.lock().clone()?;
-            Some(status.guarantee(&self.address, self.durability, link.replicas.expected()))
+            Some(status.guarantee(&self.address, self.durability, link.replicas.expected(), self.expects_failover()))
         };
         let current = self.links.lock().values().filter_map(of_link).reduce(Guarantee::weakest);
 

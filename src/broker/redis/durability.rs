@@ -4,12 +4,9 @@ use std::collections::HashMap;
 
 use redis::{RedisResult, aio::MultiplexedConnection, cmd};
 
-use super::{
-    address::{Address, Arrangement},
-    replicas::Replication,
-};
-use crate::broker::Guarantee;
+use super::{address::Address, replicas::Replication};
 pub use crate::broker::common::durability::Durability;
+use crate::broker::{Guarantee, common::declarations::SETTING};
 
 impl Durability {
     pub(super) fn minimum_replicas(self) -> u32 {
@@ -19,10 +16,12 @@ impl Durability {
 
 /// When a server syncs its append-only file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Persistence {
+pub enum Persistence {
     Off,
-    /// The file is enabled, but only `CONFIG` tells when it is synced.
+    /// The file is enabled, but neither `CONFIG` nor a test write tells when it is synced.
     Unverified,
+    /// The same until the server has memory for the test write.
+    Untested,
     /// After the response, because of this setting.
     Deferred(String),
     Always,
@@ -40,6 +39,8 @@ pub struct Status {
     /// The eviction policy, if the server can evict keys.
     eviction: Option<String>,
     persistence: Persistence,
+    /// `persistence` is what a test write has shown, if anything.
+    is_config_hidden: bool,
     /// The server loaded its append-only file at startup and has not begun to rewrite it.
     has_inherited_file: bool,
     /// The append-only file may just have been turned on, in which case a restart finds no data until it is complete.
@@ -65,6 +66,7 @@ impl Status {
             // Valkey has renamed the field.
             is_sentinel: field("redis_mode").or(field("server_mode")) == Some("sentinel"),
             eviction: eviction.map(str::to_owned),
+            is_config_hidden: persistence == Persistence::Unverified,
             persistence,
             has_inherited_file: field("aof_rewrites") == Some("0") && field("aof_base_size").is_some_and(|size| size != "0"),
             is_writing_first_file: field("aof_base_size") == Some("0")
@@ -94,9 +96,30 @@ impl Status {
         }
     }
 
-    /// False if `CONFIG` was needed and denied.
-    pub fn has_config(&self) -> bool {
-        self.persistence != Persistence::Unverified
+    /// Whether only a test write can show when this primary syncs, and the result matters.
+    pub fn needs_sync_test(&self, address: &Address, durability: Durability) -> bool {
+        let is_judged = durability != Durability::None && !is_managed(address, durability);
+        self.is_config_hidden && self.replication.is_primary && is_judged
+    }
+
+    /// On a server that has become too full for the test, an earlier result stands.
+    pub fn record_sync_test(&mut self, result: Persistence) {
+        if result != Persistence::Untested || self.persistence == Persistence::Unverified {
+            self.persistence = result;
+        }
+    }
+
+    /// Takes over the result of the test from an earlier status of the same server.
+    pub fn keep_sync_test(&mut self, earlier: &Self) {
+        if self.is_config_hidden && earlier.is_config_hidden {
+            self.persistence = earlier.persistence.clone();
+        }
+    }
+
+    /// Each denied `CONFIG` adds to the server's ACL log, which operators alert on. It is repeated only while a grant could end
+    /// a warning.
+    pub fn should_read_config(&self, address: &Address, durability: Durability) -> bool {
+        !self.is_config_hidden || self.sync_verdict(address, durability).is_err()
     }
 
     /// # Errors
@@ -128,31 +151,60 @@ impl Status {
     /// # Errors
     /// If one failure of the server would lose confirmed messages, and the operator has not accepted that.
     pub fn check_persistence(&self, address: &Address, durability: Durability) -> Result<(), String> {
-        let is_alone = address.arrangement == Arrangement::Single && !self.replication.has_replicas();
-        let (failure, setting) = match &self.persistence {
-            _ if durability == Durability::None || address.has_managed_persistence => return Ok(()),
-            // Replicas do not help: a primary that restarts before a failover replaces their data with its own.
-            Persistence::Off => ("a crash", "appendonly no"),
-            Persistence::Deferred(setting) if is_alone => ("a power failure", setting.as_str()),
-            _ if self.is_writing_first_file => {
-                return Err("this server has not finished writing its append-only file; wait, and do not restart it".into());
+        if durability == Durability::None || is_managed(address, durability) {
+            return Ok(());
+        }
+        if self.is_writing_first_file && self.persistence != Persistence::Off {
+            return Err("this server has not finished writing its append-only file; wait, and do not restart it".into());
+        }
+
+        let (setting, alternative) = match (&self.persistence, self.sync_verdict(address, durability)) {
+            // Nodes must be able to start and drain a full server.
+            (_, Ok(_)) | (Persistence::Untested, _) => return Ok(()),
+            (Persistence::Off, _) => ("appendonly no", String::new()),
+            (Persistence::Deferred(setting), _) => {
+                (setting.as_str(), format!("To accept that loss and still wait for replicas, add accept-unsynced to {SETTING}. "))
             }
-            _ => return Ok(()),
+            (_, Err(risk)) => return Err(risk),
         };
 
+        // Replicas do not help: a primary that restarts before a failover replaces their data with its own.
         // The order matters: a server that first gets `appendonly yes` at a restart ignores its saved data.
         Err(format!(
-            "{failure} of this server would lose confirmed messages ({setting}). On each Redis server, run \
+            "a crash of this server would lose confirmed messages ({setting}). On each Redis server, run \
              `CONFIG SET appendonly yes appendfsync always no-appendfsync-on-rewrite no`. When `INFO persistence` shows no rewrite, \
              run `CONFIG REWRITE`, or add those settings where the server is started. If the server has just restarted without its \
              earlier append-only file, start it with those settings instead. If a managed service keeps the data by its own means, \
-             add persistence=managed to BROKER_URL. Only for disposable data, set DURABILITY=none"
+             add persistence=managed to BROKER_URL. {alternative}Only for disposable data, set DURABILITY=none"
         ))
     }
 
-    /// The guarantee on this server if it has `replicas` replicas to wait for.
-    pub fn guarantee(&self, address: &Address, durability: Durability, replicas: u32) -> Guarantee {
-        let mut risks = Vec::new();
+    /// `Ok` has the declaration that the server's persistence rests on, if it is not verified. `Err` is the risk.
+    fn sync_verdict(&self, address: &Address, durability: Durability) -> Result<Option<&'static str>, String> {
+        let accepts_unsynced = address.declarations.accepts_unsynced && durability != Durability::Fsync;
+        let hint = if durability == Durability::Fsync { "" } else { MANAGED };
+
+        match &self.persistence {
+            Persistence::Always => Ok(None),
+            Persistence::Deferred(_) | Persistence::Unverified | Persistence::Untested if accepts_unsynced => {
+                Ok(Some("the loss of unsynced writes in a crash of Redis is accepted (accept-unsynced)"))
+            }
+            Persistence::Deferred(setting) => {
+                Err(format!("a crash of Redis loses recent writes ({setting}): set {SYNC_SETTINGS}"))
+            }
+            _ if is_managed(address, durability) => Ok(Some("a service keeps the data of Redis (persistence=managed)")),
+            Persistence::Off => Err(format!("a restart of Redis loses messages (appendonly no): set appendonly yes{hint}")),
+            _ if address.declarations.always_syncs => Ok(Some("Redis syncs every write (appendfsync-always)")),
+            Persistence::Unverified | Persistence::Untested => Err(format!(
+                "fsync cannot be verified, because Redis denies CONFIG GET, and WAITAOF (7.2 or newer) does not prove it: set \
+                 {SYNC_SETTINGS}, and then add appendfsync-always to {SETTING} or allow CONFIG GET{hint}"
+            )),
+        }
+    }
+
+    /// The guarantee on this server if it has `replicas` replicas to wait for. With `expects_failover`, it should have one.
+    pub fn guarantee(&self, address: &Address, durability: Durability, replicas: u32, expects_failover: bool) -> Guarantee {
+        let (mut risks, mut declared) = (Vec::new(), Vec::new());
         let awaited = if durability == Durability::None { 0 } else { replicas.max(durability.minimum_replicas()) };
         if awaited < replicas {
             risks.push(
@@ -162,26 +214,26 @@ impl Status {
         if let Some(policy) = &self.eviction {
             risks.push(format!("Redis evicts messages (maxmemory-policy {policy}): set noeviction"));
         }
-        let hint = if durability == Durability::Fsync { "" } else { MANAGED };
-        risks.extend(match &self.persistence {
-            Persistence::Off | Persistence::Unverified if address.has_managed_persistence && durability != Durability::Fsync => {
-                None
-            }
-            Persistence::Off => Some(format!("a restart of Redis loses messages (appendonly no): set appendonly yes{hint}")),
-            Persistence::Unverified => Some(format!(
-                "fsync cannot be verified, because Redis denies CONFIG GET: allow it, and set {SYNC_SETTINGS}{hint}"
-            )),
-            Persistence::Deferred(setting) => {
-                Some(format!("a power failure of Redis loses recent writes ({setting}): set {SYNC_SETTINGS}"))
-            }
-            Persistence::Always => None,
-        });
-        Guarantee { fsync: self.persistence == Persistence::Always, replicas: awaited, risks }
+        match self.sync_verdict(address, durability) {
+            Ok(claim) => declared.extend(claim.map(str::to_owned)),
+            Err(risk) => risks.push(risk),
+        }
+        if expects_failover && self.replication.online() == 0 {
+            risks.push(NO_FAILOVER.into());
+        }
+
+        Guarantee { fsync: self.persistence == Persistence::Always, replicas: awaited, risks, declared }
     }
 }
 
 const MANAGED: &str = "; if a managed service keeps the data by its own means, add persistence=managed to BROKER_URL";
 const SYNC_SETTINGS: &str = "appendonly yes and appendfsync always, with no-appendfsync-on-rewrite no";
+const NO_FAILOVER: &str =
+    "no failover is possible, because a Redis primary has no connected replica: start or replace its replica";
+
+fn is_managed(address: &Address, durability: Durability) -> bool {
+    address.has_managed_persistence && durability != Durability::Fsync
+}
 
 async fn read_sync_policy(connection: &mut MultiplexedConnection) -> RedisResult<Persistence> {
     let config: HashMap<String, String> = match cmd("CONFIG").arg("GET").arg("*appendfsync*").query_async(connection).await {

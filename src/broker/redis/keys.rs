@@ -109,6 +109,11 @@ pub fn snapshot_lock(topic: &str, name: &str) -> String {
     format!("{topic}:sl:{name}")
 }
 
+/// The temporary key whose write shows whether a server syncs. The number selects its slot.
+pub fn sync_test(number: u32) -> String {
+    format!("gcp.sync-test.{{{number}}}")
+}
+
 /// The records of the kind that has this code.
 pub fn bodies(kind: &str) -> String {
     format!("{CATALOG}:b:{kind}")

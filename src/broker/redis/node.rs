@@ -9,7 +9,6 @@ use tokio::sync::{Notify, mpsc};
 use self::held::StreamTotals;
 use super::{
     Durability, Options,
-    address::Address,
     catalog::Catalog,
     connection::{Happened, Shards},
     executor::Executor,
@@ -33,13 +32,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// Connects and checks the stored format. Starts no maintenance, and writes no key.
+    /// Connects and checks the stored format. Starts no maintenance, and stores nothing.
     pub async fn connect(
         url: BrokerUrl<'_>,
         options: Options,
         happened: mpsc::UnboundedSender<Happened>,
     ) -> Result<Arc<Self>, EngineError> {
-        let address = Address::parse(url).map_err(EngineError::Unavailable)?;
+        let address = options.address(url)?;
         let node = Self::new(Shards::open(address, options.durability, happened).await?, options.set_clock);
         if options.expects_service {
             node.executor.outages.expect_service();

@@ -84,10 +84,6 @@ impl Replication {
         self.replicas.len() as u32
     }
 
-    pub fn has_replicas(&self) -> bool {
-        self.syncing || !self.replicas.is_empty()
-    }
-
     fn by_id(&self) -> BTreeMap<MemberId, &Replica> {
         let earlier = |at: usize| self.replicas[..at].iter().filter(|other| other.address == self.replicas[at].address).count();
         self.replicas.iter().enumerate().map(|(at, replica)| ((replica.address.clone(), earlier(at)), replica)).collect()

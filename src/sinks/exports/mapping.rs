@@ -15,6 +15,7 @@ use super::{
     rows::database::Database,
 };
 use crate::{
+    broker::factory::declarations::{DATASET_KEY, Declarations, FORM},
     model::{
         export::{BigQuery, CloudStorage, Fault, FaultKind},
         projects::Projects,
@@ -59,7 +60,7 @@ impl Mapping {
         }
         Ok(Self {
             buckets: section(file, "buckets", bucket::KEYS, bucket::open)?,
-            datasets: section(file, "datasets", &["url", "projects", "schema"], dataset)?,
+            datasets: section(file, "datasets", &["url", "projects", "schema", DATASET_KEY], dataset)?,
         })
     }
 
@@ -156,7 +157,10 @@ fn dataset(name: &str, entry: Entry<'_>) -> Result<Database, Error> {
     if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
         return Err(entry.error("url", "must begin with postgres://"));
     }
-    Database::new(url, entry.text("schema")?.unwrap_or("public").into()).map_err(|why| entry.error("url", why))
+    let declarations = Declarations::parse(entry.text(DATASET_KEY)?.unwrap_or_default())
+        .ok_or_else(|| entry.error(DATASET_KEY, format!("must be {FORM}")))?;
+
+    Database::new(url, entry.text("schema")?.unwrap_or("public").into(), declarations).map_err(|why| entry.error("url", why))
 }
 
 #[cfg(test)]

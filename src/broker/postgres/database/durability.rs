@@ -21,11 +21,10 @@ pub const SETTINGS: &str = "
            coalesce(array_agg(state IS NOT NULL), '{}') AS are_visible,
            coalesce(array_agg(flush_lsn IS NOT NULL), '{}') AS have_flushed,
            coalesce(array_agg(replay_lsn IS NOT NULL), '{}') AS have_replayed,
-           EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary) AS has_physical_slot
+           ARRAY(SELECT slot_name::text FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary) AS physical_slots
     FROM pg_stat_replication r LEFT JOIN pg_replication_slots ON active_pid = r.pid";
 
 const NAME_STANDBYS: &str = "list only the standbys in synchronous_standby_names, as in 'ANY 1 (db2, db3)'";
-const NO_FSYNC: &str = "PostgreSQL runs with fsync = off, so a power failure can lose confirmed messages; set fsync = on";
 /// It gives no example, because a name that no standby has would block every commit on the server.
 const WAIT_FOR_STANDBYS: &str = "list each standby's application_name from pg_stat_replication in synchronous_standby_names, or add \
     failover=managed to the URL if no such standby is promoted automatically";
@@ -79,7 +78,12 @@ impl Durability {
         let server = Configuration::read(url, row)?;
         match server.problem(self) {
             Some(problem) => Err(EngineError::Unavailable(format!("PostgreSQL: {problem}"))),
-            None => Ok(Guarantee { fsync: server.fsync, replicas: server.replicas(), risks: server.risks(self) }),
+            None => Ok(Guarantee {
+                fsync: server.fsync,
+                replicas: server.replicas(),
+                risks: server.risks(self),
+                declared: server.declared(),
+            }),
         }
     }
 
@@ -90,31 +94,31 @@ impl Durability {
         }
 
         let server = Configuration::read(url, row)?;
-        let power_failure = (!server.fsync && server.names.awaited == 0).then(|| NO_FSYNC.to_owned());
+        let power_failure = server.power_failure_risk().filter(|_| server.names.awaited == 0);
         // A slot without a client is no evidence of a standby.
-        let may_fail_over = server.senders.iter().any(Sender::may_be_standby) && !server.has_managed_failover;
+        let may_fail_over = server.senders.iter().any(Sender::may_be_standby) && !url.has_managed_failover;
         let failover = server.failover_risk().filter(|_| may_fail_over);
 
         Ok(power_failure.into_iter().chain(failover).reduce(|first, second| format!("{first}. {second}")))
     }
 }
 
-struct Configuration {
+struct Configuration<'u> {
+    url: &'u Url,
     fsync: bool,
     names: StandbyNames,
     senders: Vec<Sender>,
-    has_physical_slot: bool,
-    has_managed_failover: bool,
+    physical_slots: Vec<String>,
 }
 
-impl Configuration {
-    fn read(url: &Url, row: &Row) -> Result<Self, EngineError> {
+impl<'u> Configuration<'u> {
+    fn read(url: &'u Url, row: &Row) -> Result<Self, EngineError> {
         Ok(Self {
+            url,
             fsync: row.try_get("fsync")?,
             names: StandbyNames::parse(row.try_get("standby_names")?),
-            senders: Sender::all(row)?,
-            has_physical_slot: row.try_get("has_physical_slot")?,
-            has_managed_failover: url.has_managed_failover,
+            senders: Sender::all(row, &url.declarations.archivers)?,
+            physical_slots: row.try_get("physical_slots")?,
         })
     }
 
@@ -162,20 +166,60 @@ impl Configuration {
         })
     }
 
+    fn power_failure_risk(&self) -> Option<String> {
+        (!self.fsync && !self.url.declarations.has_managed_storage).then(|| {
+            format!(
+                "PostgreSQL runs with fsync = off, so a power failure can lose confirmed messages; set fsync = on, or add \
+                 managed-storage to {} if a service keeps commits by its own means",
+                self.url.declared_in
+            )
+        })
+    }
+
+    /// The slots that a standby uses, or may return to.
+    fn standby_slots(&self) -> impl Iterator<Item = &String> {
+        self.physical_slots.iter().filter(|slot| {
+            let is_in_use_by_archiver = self.senders.iter().any(|sender| sender.is_archiver && sender.slot == **slot);
+            !is_in_use_by_archiver && !self.url.declarations.archivers.contains(*slot)
+        })
+    }
+
+    fn is_asynchronous(&self) -> bool {
+        self.names.awaited == 0 && (self.standby_slots().next().is_some() || self.senders.iter().any(Sender::may_be_standby))
+    }
+
+    /// Asks about archivers first, because waiting for one would make every commit on the server depend on it.
+    fn asynchronous_remedy(&self) -> String {
+        let is_standbys = |slot: &str| self.senders.iter().any(|sender| sender.role == Role::Standby && sender.slot == slot);
+        let without_slot =
+            self.senders.iter().filter(|sender| sender.role == Role::Hidden && !self.physical_slots.contains(&sender.slot));
+        let unknown =
+            self.standby_slots().filter(|slot| !is_standbys(slot.as_str())).chain(without_slot.map(|sender| &sender.name));
+
+        let mut declarations: Vec<_> = unknown.filter(|name| !name.is_empty()).map(|name| format!("archiver:{name}")).collect();
+        declarations.sort();
+        declarations.dedup();
+        if declarations.is_empty() {
+            return WAIT_FOR_STANDBYS.into();
+        }
+
+        format!(
+            "if a client or slot only archives the WAL, add it to {} ({}); otherwise {WAIT_FOR_STANDBYS}",
+            self.url.declared_in,
+            declarations.join(", ")
+        )
+    }
+
     /// Why a commit can be confirmed before any standby has it.
     fn failover_risk(&self) -> Option<String> {
-        let has_standby = self.has_physical_slot || self.senders.iter().any(Sender::may_be_standby);
-        if self.names.awaited == 0 && has_standby && !self.has_managed_failover {
-            return Some(failover_loss("PostgreSQL replicates asynchronously", WAIT_FOR_STANDBYS));
+        if self.is_asynchronous() && !self.url.has_managed_failover {
+            return Some(failover_loss("PostgreSQL replicates asynchronously", &self.asynchronous_remedy()));
         }
         self.substitution().filter(|_| self.replicas() == 0).map(|substitution| failover_loss(&substitution, NAME_STANDBYS))
     }
 
     fn risks(&self, durability: Durability) -> Vec<String> {
-        let mut risks = Vec::new();
-        if !self.fsync {
-            risks.push(NO_FSYNC.into());
-        }
+        let mut risks = Vec::from_iter(self.power_failure_risk());
         risks.extend(self.failover_risk());
 
         let mut failover = |cause: &str, remedy: &str| risks.push(failover_loss(cause, remedy));
@@ -187,5 +231,23 @@ impl Configuration {
             failover("this role cannot see whether standbys or other clients confirm commits", "grant it pg_read_all_stats");
         }
         risks
+    }
+
+    /// The declarations that apply to the server as it is now.
+    fn declared(&self) -> Vec<String> {
+        let mut declared = Vec::new();
+        if !self.fsync && self.url.declarations.has_managed_storage {
+            declared.push("PostgreSQL's storage keeps commits without fsync (managed-storage)".into());
+        }
+        if self.url.has_managed_failover && self.is_asynchronous() {
+            declared.push("no asynchronous standby is promoted automatically (failover=managed)".into());
+        }
+
+        let is_present = |name: &&String| {
+            self.physical_slots.contains(*name) || self.senders.iter().any(|sender| sender.is_archiver && sender.name == **name)
+        };
+        let archivers = self.url.declarations.archivers.iter().filter(is_present);
+        declared.extend(archivers.map(|name| format!("{name:?} only archives the WAL (archiver:{name})")));
+        declared
     }
 }

@@ -70,11 +70,15 @@ pub enum Role {
 pub struct Sender {
     pub name: String,
     pub role: Role,
+    /// Empty if it uses none.
+    pub slot: String,
+    /// It only stores the WAL. One that has confirmed nothing yet has the role [`Role::Passive`].
+    pub is_archiver: bool,
 }
 
 impl Sender {
     /// Reads a row with the columns of [`SETTINGS`](super::durability::SETTINGS).
-    pub fn all(row: &Row) -> Result<Vec<Self>, EngineError> {
+    pub fn all(row: &Row, declared_archivers: &[String]) -> Result<Vec<Self>, EngineError> {
         let names: Vec<String> = row.try_get("senders")?;
         let slots: Vec<&str> = row.try_get("slots")?;
         let are_logical: Vec<bool> = row.try_get("are_logical")?;
@@ -82,16 +86,24 @@ impl Sender {
         let have_flushed: Vec<bool> = row.try_get("have_flushed")?;
         let have_replayed: Vec<bool> = row.try_get("have_replayed")?;
 
+        let is_named_archiver = |index: usize, name: &str| {
+            ARCHIVERS.contains(&name) || declared_archivers.iter().any(|declared| declared == name || declared == slots[index])
+        };
         let role = |index: usize, name: &str| match (are_visible[index], have_flushed[index], have_replayed[index]) {
             _ if are_logical[index] => Role::Logical,
             (true, _, true) => Role::Standby,
             _ if name == BASE_BACKUP || slots[index].starts_with(BASE_BACKUP) => Role::Passive,
             (true, false, false) => Role::Passive,
             (true, true, false) => Role::Archiver,
-            (false, ..) if ARCHIVERS.contains(&name) => Role::Archiver,
+            (false, ..) if is_named_archiver(index, name) => Role::Archiver,
             (false, ..) => Role::Hidden,
         };
-        Ok(names.into_iter().enumerate().map(|(index, name)| Self { role: role(index, &name), name }).collect())
+        let sender = |(index, name): (usize, String)| {
+            let role = role(index, &name);
+            let is_archiver = role == Role::Archiver || (role == Role::Passive && is_named_archiver(index, &name));
+            Self { name, role, slot: slots[index].to_owned(), is_archiver }
+        };
+        Ok(names.into_iter().enumerate().map(sender).collect())
     }
 
     pub fn may_be_standby(&self) -> bool {

@@ -13,7 +13,10 @@ pub use self::syntax::is_keyword_string;
 use self::{defaults::Environment, login::Login};
 use super::{describe, tls::TlsOptions};
 use crate::{
-    broker::common::url_file::BrokerUrl,
+    broker::common::{
+        declarations::{self, Declarations},
+        url_file::BrokerUrl,
+    },
     util::text_file::{self, reloaded::Reloaded},
 };
 
@@ -62,6 +65,10 @@ pub struct Url {
     pub listen: Option<bool>,
     /// A service fails over by replication that a node cannot see, and never to an asynchronous standby.
     pub has_managed_failover: bool,
+    /// They come from the settings, never from the URL.
+    pub declarations: Declarations,
+    /// The name of that setting, for errors.
+    pub declared_in: &'static str,
     /// Connections to older servers fail.
     pub oldest_server_version: i32,
     /// Settings that were found and not used.
@@ -104,6 +111,8 @@ impl Url {
             tls: TlsOptions::take(given, !hosts.iter().all(Host::is_socket))?,
             hosts,
             warnings,
+            declarations: Declarations::default(),
+            declared_in: declarations::SETTING,
             oldest_server_version: OLDEST_BROKER_VERSION,
             listen: take(given, "listen", "on or off", switch)?,
             has_managed_failover: take(given, "failover", "managed", |text| (text == "managed").then_some(()))?.is_some(),

@@ -198,7 +198,7 @@ async fn each_sslmode_verifies_what_libpq_verifies() {
 #[ignore = "needs PostgreSQL; run tests/run"]
 async fn a_server_without_fsync_is_rejected() {
     let server = Server::start("fsync = off");
-    let Ok(Probed::Unsuitable(error)) = probe(server.url().as_str().into(), Durability::default()).await else {
+    let Ok(Probed::Unsuitable(error)) = probe(server.url().as_str().into(), Options::default()).await else {
         panic!("the server was accepted")
     };
     assert_mentions(&error.to_string(), "set fsync = on");

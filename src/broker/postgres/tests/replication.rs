@@ -66,7 +66,7 @@ async fn a_failover_to_a_synchronous_standby_loses_nothing() {
     let mut cluster = Cluster::start(true).await;
     assert_mentions(&refusal(&cluster.standby.url(), Durability::default()).await, "is a standby");
     let mut rig = Rig::on(&cluster.url()).await;
-    assert_eq!(rig.broker.guarantee(), Guarantee { fsync: true, replicas: 1, risks: Vec::new() });
+    assert_eq!(rig.broker.guarantee(), Guarantee { fsync: true, replicas: 1, ..Guarantee::default() });
     let queue = rig.queue(1, |config| config.exactly_once = true).await;
     let before = rig.publish(&["acked", "leased", "waiting"]).await;
     let leased = rig.pull(&queue, 2).await;
@@ -155,7 +155,7 @@ async fn an_asynchronous_standby_is_reported_and_its_promotion_harms_no_later_me
     let mut rig = Rig::on(&cluster.url()).await;
     assert_mentions(&rig.broker.guarantee().risks.concat(), "a failover can lose confirmed messages");
     let managed_url = format!("{}?failover=managed", cluster.url());
-    let managed = crate::broker::postgres::probe(managed_url.as_str().into(), Durability::AsConfigured).await;
+    let managed = crate::broker::postgres::probe(managed_url.as_str().into(), Options::default()).await;
     let Ok(crate::broker::common::durability::Probed::Suitable(guarantee)) = managed else { panic!("the server is rejected") };
     assert_eq!((guarantee.replicas, guarantee.risks), (0, Vec::new()));
 
@@ -256,7 +256,7 @@ async fn an_archiver_does_not_count_as_a_replica_and_a_role_that_cannot_tell_war
     primary.sql("GRANT pg_read_all_stats TO landline");
     is_refused("vault").await;
     primary.set("synchronous_standby_names", "ANY 1 (b)");
-    assert_eq!(guarantee().await, Guarantee { fsync: true, replicas: 1, risks: Vec::new() });
+    assert_eq!(guarantee().await, Guarantee { fsync: true, replicas: 1, ..Guarantee::default() });
 }
 
 #[tokio::test]

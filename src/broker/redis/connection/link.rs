@@ -184,7 +184,8 @@ impl Shards {
             _ => endpoint.clone(),
         };
         let mut connection = dial::connect(&self.address, &server, &self.address.login()).await?;
-        let status = Status::read(&mut connection, true).await.map_err(|e| unavailable(&server, e))?;
+        let mut status = Status::read(&mut connection, true).await.map_err(|e| unavailable(&server, e))?;
+        self.test_sync(endpoint, &mut connection, &mut status).await;
         Ok((server, connection, status))
     }
 
@@ -211,12 +212,35 @@ impl Shards {
     }
 
     async fn recheck(&self, link: &Link, live: &mut Live) -> Result<(), String> {
-        // Each denied CONFIG adds to the server's ACL log, which operators alert on.
-        let with_config = link.status.lock().as_ref().is_none_or(Status::has_config);
-        let status = Status::read(&mut live.connection, with_config).await.map_err(|e| e.to_string())?;
+        let earlier = link.status.lock().clone();
+        let with_config = earlier.as_ref().is_none_or(|earlier| earlier.should_read_config(&self.address, self.durability));
+        let mut status = Status::read(&mut live.connection, with_config).await.map_err(|e| e.to_string())?;
+        if let Some(earlier) = &earlier {
+            status.keep_sync_test(earlier);
+        }
         *link.status.lock() = Some(status.clone());
+
         self.check_primary(&mut live.connection, &status).await?;
         self.observe_replicas(link, live, &status.replication).await;
+        self.recheck_on_new_connection(link, live, status).await
+    }
+
+    /// Fails if a single address now leads to another primary, and repeats the test of a hidden sync policy.
+    ///
+    /// A new connection can fail while the open one works, as at `maxclients` or during a change of password. That proves nothing.
+    async fn recheck_on_new_connection(&self, link: &Link, live: &Live, mut status: Status) -> Result<(), String> {
+        if self.address.arrangement != Arrangement::Single && !status.needs_sync_test(&self.address, self.durability) {
+            return Ok(());
+        }
+        let Ok(mut connection) = dial::connect(&self.address, &live.server, &self.address.login()).await else { return Ok(()) };
+        let Ok(reached) = Status::read(&mut connection, false).await else { return Ok(()) };
+
+        if reached.run == status.run {
+            self.test_sync(&link.endpoint, &mut connection, &mut status).await;
+            *link.status.lock() = Some(status);
+        } else if reached.replication.is_primary {
+            return Err("the address leads to another primary".into());
+        }
         Ok(())
     }
 }
@@ -236,7 +260,8 @@ async fn maintain(shards: Weak<Shards>, link: Arc<Link>) -> Option<()> {
             if failed || run != live.run {
                 tracing::info!(server = %live.server, restarted = server == live.server && run != live.run, "reconnected to Redis");
             }
-            if server != live.server {
+            // Behind a single address, the former primary may still be running.
+            if server != live.server || run != live.run {
                 let _ = happened.send(Happened::Moved);
             }
         }

@@ -1,4 +1,4 @@
-//! Makes a node's connections for `check-config`, without writing anything to Redis.
+//! Makes a node's connections for `check-config`. Only the test of a hidden sync policy writes to Redis.
 
 use futures::future::join_all;
 use redis::{Value, aio::MultiplexedConnection, cmd};
@@ -37,7 +37,7 @@ impl Shards {
             return if is_reachable { Ok(Probed::Unsuitable(error)) } else { Err(error) };
         }
 
-        let mut guarantees = Vec::new();
+        let mut statuses = Vec::new();
         for endpoint in self.masters() {
             let (server, mut connection, status) = self.dial_primary(&endpoint).await?;
             if let Err(reason) = self.check_primary(&mut connection, &status).await {
@@ -54,10 +54,14 @@ impl Shards {
             if let Err(reason) = status.check_persistence(&self.address, self.durability) {
                 return Ok(Probed::Unsuitable(dial::unavailable(&server, reason)));
             }
-            guarantees.push(status.guarantee(&self.address, self.durability, status.replication.online()));
+            self.note_replicas(&status.replication);
+            statuses.push(status);
         }
 
-        Ok(Probed::Suitable(guarantees.into_iter().reduce(Guarantee::weakest).unwrap_or_default()))
+        let guarantees = statuses
+            .iter()
+            .map(|status| status.guarantee(&self.address, self.durability, status.replication.online(), self.expects_failover()));
+        Ok(Probed::Suitable(guarantees.reduce(Guarantee::weakest).unwrap_or_default()))
     }
 
     /// The error of a server that is reachable, but rejects a node's first request. The servers that a Cluster or the Sentinels

@@ -40,7 +40,7 @@ const GOSSIP_DELAY: Duration = Duration::from_secs(10);
 const STANDALONE_TTL: Duration = Duration::from_millis(250);
 /// `WAIT` covers the replication stream up to its own connection's last write. This script is that write; unlike a plain
 /// `SET`, it also runs when Redis is full, so that acks can free memory.
-const TOUCH: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], 1, 'EX', 60)";
+pub(super) const TOUCH: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], 1, 'EX', 60)";
 
 const CUT_OFF: &str = "replicas are missing, and no majority of the Sentinels or of the Cluster's primaries confirms the primary";
 
@@ -225,7 +225,17 @@ impl Shards {
         Ok(seen.online())
     }
 
+    pub(super) fn note_replicas(&self, seen: &Replication) {
+        self.has_seen_replica.fetch_or(seen.online() > 0, Ordering::Relaxed);
+    }
+
+    /// Whether every primary should have a replica. A Cluster or a single address may have none by design.
+    pub(super) fn expects_failover(&self) -> bool {
+        matches!(self.address.arrangement, Arrangement::Sentinel(_)) || self.has_seen_replica.load(Ordering::Relaxed)
+    }
+
     pub(super) async fn observe_replicas(&self, link: &Link, live: &Live, seen: &Replication) {
+        self.note_replicas(seen);
         if link.replicas.update(live, |quorum| quorum.observe(seen, Instant::now())) != Some(true) {
             return;
         }

@@ -31,12 +31,16 @@ fn url_without_config(server: &Server) -> String {
 }
 
 async fn guarantee(url: &str, durability: Durability) -> Result<Guarantee, String> {
-    let probed = probe(url.into(), durability).await.and_then(|probed| match probed {
+    judged(url, Options { durability, ..Options::default() }).await
+}
+
+/// What `check-config` and a starting node find.
+async fn judged(url: &str, options: Options) -> Result<Guarantee, String> {
+    let probed = probe(url.into(), options.clone()).await.and_then(|probed| match probed {
         Probed::Suitable(guarantee) => Ok(guarantee),
         Probed::Unsuitable(error) => Err(error),
     });
-    let started =
-        Redis::start_if_durable(url.into(), Options { durability, ..Options::default() }).await.map(|node| node.guarantee());
+    let started = Redis::start_if_durable(url.into(), options).await.map(|node| node.guarantee());
     assert_eq!(probed, started);
     started.map_err(|error| error.to_string())
 }

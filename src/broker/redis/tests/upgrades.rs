@@ -192,7 +192,7 @@ async fn a_purge_needs_a_plan_only_while_release_0_5_publishes() {
 }
 
 async fn assert_unsuitable(url: &str, reason: &str) {
-    let Ok(Probed::Unsuitable(probed)) = probe(url.into(), Durability::default()).await else { panic!("{url} is not rejected") };
+    let Ok(Probed::Unsuitable(probed)) = probe(url.into(), Options::default()).await else { panic!("{url} is not rejected") };
     let started = Redis::start(url, Options::default()).await.map(drop).unwrap_err();
     for error in [probed, started] {
         assert!(error.to_string().contains(reason), "{error}");
@@ -212,7 +212,7 @@ async fn a_server_without_functions_or_of_another_kind_is_rejected_before_any_wr
     server.command::<()>(0, &["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all", "-fcall"]);
     assert_unsuitable(&server.url(0).replace("://", "://app:pw@"), "NOPERM").await;
     assert_unsuitable(&format!("redis+cluster://127.0.0.1:{}", server.port), "cluster support disabled").await;
-    assert!(matches!(probe(server.url(0).as_str().into(), Durability::default()).await, Ok(Probed::Suitable(_))));
+    assert!(matches!(probe(server.url(0).as_str().into(), Options::default()).await, Ok(Probed::Suitable(_))));
     assert!(libraries(&server).is_empty());
 }
 

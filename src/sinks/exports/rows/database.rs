@@ -18,7 +18,10 @@ use super::{blame::Rejection, layout::Row, table::Table};
 use crate::{
     broker::{
         Findings,
-        factory::external_postgres::{DURABLE_COMMIT, Server, Session, describe, mark},
+        factory::{
+            declarations::Declarations,
+            external_postgres::{DURABLE_COMMIT, Server, Session, describe, mark},
+        },
     },
     model::export::{Fault, FaultKind},
 };
@@ -71,8 +74,8 @@ fn finish<T>(session: Session, result: Result<T, Error>) -> Result<T, Fault> {
 }
 
 impl Database {
-    pub fn new(url: &str, schema: String) -> Result<Self, String> {
-        Ok(Self { server: Server::new(url, Handle::current())?, schema })
+    pub fn new(url: &str, schema: String, declarations: Declarations) -> Result<Self, String> {
+        Ok(Self { server: Server::new(url, declarations, Handle::current())?, schema })
     }
 
     pub fn check_files(&self) -> Result<(), String> {
