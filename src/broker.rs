@@ -16,7 +16,10 @@ mod queue;
 pub mod redis;
 
 pub(crate) use self::{
-    common::{durability::Findings, seq_set::SeqSet},
+    common::{
+        durability::{FIRST_HOUR_RECORD, Findings},
+        seq_set::SeqSet,
+    },
     engine::{
         Engine,
         capabilities::{Capabilities, Guarantee, Health},

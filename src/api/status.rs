@@ -86,6 +86,7 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         | ConnectorError::FanOut(_)
         | ConnectorError::DeadLettersNeedSpace { .. }
         | ConnectorError::TooManyRevisions => Code::ResourceExhausted,
+        ConnectorError::NotDurable(_) => Code::FailedPrecondition,
         ConnectorError::Internal(_) => Code::Internal,
     }
 }

@@ -109,13 +109,7 @@ impl Postgres {
     /// Connects, checks the durability settings and migrates the schema.
     pub async fn open_if_durable(url: BrokerUrl<'_>, options: Options) -> Result<Arc<Self>, EngineError> {
         let broker = Self::new(url, options, false)?;
-        let database = &broker.node.database;
-        let is_first = acceptance::check(&database.server, &*database.get().await?).await?;
-
-        broker.node.start().await?;
-        if is_first {
-            acceptance::record(&broker).await?;
-        }
+        acceptance::start(&broker.node).await?;
         Ok(Arc::new(broker))
     }
 
@@ -247,7 +241,9 @@ impl Engine for Postgres {
 
     async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         let note = |error: &EngineError| self.node.usage.note_failed_publish(error);
+        // Dead letters were confirmed earlier.
         if !append.may_use_reserve {
+            self.node.publish_rejection.lock().clone().map_or(Ok(()), |cause| Err(EngineError::NotDurable(cause)))?;
             self.node.usage.check_limit().inspect_err(note)?;
         }
         append::submit(&self.node, append).await.inspect_err(note)
@@ -422,11 +418,15 @@ impl Engine for Postgres {
     }
 
     fn has_objection(&self) -> bool {
-        self.node.has_objection.load(Relaxed)
+        self.node.objection.borrow().is_some()
     }
 
     fn health(&self) -> Health {
-        Health { is_short_of_space: self.node.usage.is_short_of_space(), ..Health::default() }
+        Health {
+            is_short_of_space: self.node.usage.is_short_of_space(),
+            rejects_publishes: self.node.publish_rejection.lock().is_some(),
+            ..Health::default()
+        }
     }
 
     fn metrics(&self) -> Vec<Metric> {

@@ -211,6 +211,9 @@ pub enum ConnectorError {
     /// The broker has no room for each subscription's copy of a publish. Holds the internal text.
     #[error("The service has no storage capacity for more messages. Please try again later.")]
     FanOut(String),
+    /// One failure of a new broker's server would lose the messages. Holds the cause and its remedy.
+    #[error("The service accepts no messages until its operator fixes the broker: {0}.")]
+    NotDurable(String),
     /// A fault of the server or its data. Holds the internal text.
     #[error("An internal error occurred.")]
     Internal(String),
@@ -256,6 +259,7 @@ impl From<EngineError> for ConnectorError {
             EngineError::Unavailable(text) => Self::Unavailable(text),
             EngineError::Full(text) => Self::Full(text),
             EngineError::FanOut(text) => Self::FanOut(text),
+            EngineError::NotDurable(text) => Self::NotDurable(text),
             EngineError::Corrupt(text) => Self::Internal(text),
             EngineError::UnsupportedVersion(_) => Self::Internal(error.to_string()),
             EngineError::Gone | EngineError::Conflict(_) | EngineError::Stale => Self::Contended,

@@ -222,6 +222,10 @@ impl<'b> Target<'b> {
 
     /// Replaces the marker with the secret, which lets nodes start.
     pub async fn commit(&self) -> Result<(), EngineError> {
+        // Restored data has clients already, which a standby that connects later must not stop.
+        if let Some(first_hour) = self.broker.get(Kind::System, crate::broker::FIRST_HOUR_RECORD).await? {
+            self.delete(Kind::System, &first_hour, Effect::None).await?;
+        }
         self.change(Kind::System, records::SECRET, Some(self.claim), self.secret.clone(), Effect::None).await.map(drop)
     }
 }

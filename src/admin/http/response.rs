@@ -48,6 +48,7 @@ impl From<ConnectorError> for Failure {
             ConnectorError::Unavailable(_)
             | ConnectorError::Full(_)
             | ConnectorError::FanOut(_)
+            | ConnectorError::NotDurable(_)
             | ConnectorError::Contended
             | ConnectorError::Closing => StatusCode::SERVICE_UNAVAILABLE,
             ConnectorError::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,

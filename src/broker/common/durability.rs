@@ -2,6 +2,9 @@
 
 use crate::broker::{EngineError, Guarantee};
 
+/// The system record with which a new PostgreSQL store is judged for an hour. A restore deletes it.
+pub(crate) const FIRST_HOUR_RECORD: &str = "durability-first-hour";
+
 /// What must have happened to a write before it is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {

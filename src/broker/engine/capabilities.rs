@@ -19,6 +19,8 @@ pub struct Capabilities {
 pub(crate) struct Health {
     /// Publishes are rejected for lack of space, or soon will be.
     pub is_short_of_space: bool,
+    /// The store is new, and one failure of its server would lose confirmed messages.
+    pub rejects_publishes: bool,
     pub corrupt_records: u64,
     /// Unreachable Sentinels that the others still count towards a majority.
     pub stale_sentinels: u64,

@@ -14,6 +14,9 @@ pub enum EngineError {
     /// An append does not fit once it is copied to each subscription, although a smaller one may. Nothing changed.
     #[error("broker full: {0}")]
     FanOut(String),
+    /// The store is new, and one failure of its server would lose an append. Nothing changed.
+    #[error("broker not durable: {0}")]
+    NotDurable(String),
     /// The topic, queue or snapshot of this name and incarnation does not exist.
     #[error("no such topic, queue or snapshot")]
     Gone,

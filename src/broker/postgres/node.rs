@@ -18,7 +18,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
-    sync::{Notify, broadcast},
+    sync::{Notify, broadcast, watch},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -85,7 +85,10 @@ pub struct Node {
     /// Reads of the outbox have their own connection, so that a slow one delays no request.
     pub outbox_reader: tokio::sync::Mutex<Option<Connection>>,
     pub guarantee: Mutex<Guarantee>,
-    pub has_objection: AtomicBool,
+    /// Why a new store must not use the server, as last observed.
+    pub objection: watch::Sender<Option<String>>,
+    /// The objection, if the store is in its first hour.
+    pub publish_rejection: Mutex<Option<String>>,
     pub usage: Usage,
     /// The topics of which this node has dropped a snapshot since their last compaction began.
     pub released_topics: Mutex<BTreeSet<i64>>,
@@ -115,7 +118,8 @@ impl Node {
             poll_now: Notify::new(),
             outbox_reader: tokio::sync::Mutex::default(),
             guarantee: Mutex::default(),
-            has_objection: AtomicBool::default(),
+            objection: watch::Sender::new(None),
+            publish_rejection: Mutex::default(),
             released_topics: Mutex::default(),
             counters: Counters::default(),
             runtime: runtime.clone(),

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
 
 use super::{
-    Options, acceptance,
+    Options,
+    acceptance::{self, Verdict},
     database::{Database, Server, connection::Connection},
     migrations,
 };
@@ -38,6 +39,8 @@ async fn check(server: &Server, connection: &Connection) -> Result<Guarantee, En
     let guarantee = server.durability.check(&server.url, connection).await?;
     migrations::check_runnable(connection, &server.url.schema).await?;
     connection.check_isolation().await?;
-    acceptance::check(server, connection).await?;
-    Ok(guarantee)
+    match acceptance::check(server, connection).await? {
+        Verdict::Objected(objection) => Err(EngineError::Unavailable(objection)),
+        Verdict::Unchanged | Verdict::New | Verdict::Adopted => Ok(guarantee),
+    }
 }

@@ -231,6 +231,7 @@ impl TopicMeter {
             ConnectorError::Unavailable(_)
             | ConnectorError::Full(_)
             | ConnectorError::FanOut(_)
+            | ConnectorError::NotDurable(_)
             | ConnectorError::Internal(_)
             | ConnectorError::Contended
             | ConnectorError::Closing => {

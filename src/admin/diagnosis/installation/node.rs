@@ -63,13 +63,19 @@ fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
     // An emulator is not meant to keep anything.
     let risks = if connector.config().emulator { Default::default() } else { connector.resources.durability_risks() };
     let risk_severity = if connector.resources.has_durability_objection() { State::Error } else { State::Warning };
+    let at_risk = if health.rejects_publishes {
+        let summary = "Publishes are rejected, because a failure of the broker's server would lose them.";
+        finding(causes::DURABILITY_AT_RISK, State::Error, summary, risks).map(NodeFinding::affecting_clients)
+    } else {
+        finding(causes::DURABILITY_AT_RISK, risk_severity, "A failure of a server can lose confirmed messages.", risks)
+    };
 
     let findings = [
         full,
         finding(causes::ENCRYPTION_KEY_MISSING, State::Error, "A node lacks an encryption key.", missing_keys(connector)),
         finding(causes::CORRUPT_DATA, State::Error, "The broker has found corrupt data.", corrupt),
         finding(causes::STALE_SENTINELS, State::Warning, "Unreachable Sentinels count towards the majority.", stale),
-        finding(causes::DURABILITY_AT_RISK, risk_severity, "A failure of a server can lose confirmed messages.", risks),
+        at_risk,
     ];
     findings.into_iter().flatten().collect()
 }

@@ -191,8 +191,8 @@ impl Monitor {
             // Also during another outage, so that the node does not become ready in between.
             let confirmed = commits::observe(&self.connection, &sessions);
             *node.guarantee.lock() = durability.guarantee(&node.database.server.url, &row)?;
-            node.has_objection
-                .store(durability.objection(&node.database.server.url, &row)?.is_some(), std::sync::atomic::Ordering::Relaxed);
+            let objection = durability.objection(&node.database.server.url, &row)?;
+            node.objection.send_if_modified(|known| std::mem::replace(known, objection.clone()) != objection);
             confirmed?;
             self.durability_due = Instant::now() + DURABILITY_INTERVAL;
         }

@@ -59,7 +59,7 @@ impl Node {
         });
     }
 
-    fn spawn_loop<F>(self: &Arc<Self>, name: &'static str, stop: &CancellationToken, run: fn(Arc<Self>) -> F)
+    pub fn spawn_loop<F>(self: &Arc<Self>, name: &'static str, stop: &CancellationToken, run: fn(Arc<Self>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {

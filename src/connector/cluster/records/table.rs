@@ -2,8 +2,8 @@
 //!
 //! Other releases read these records, so no name may change. `docs/contributing/storage-formats.md` has the layouts.
 //!
-//! The engines are below this table, and keep two records of their own, which are not backed up: `upgrade-time` on the embedded
-//! broker, and `durability-accepted` on PostgreSQL.
+//! The engines are below this table, and keep records of their own, which are not backed up: `upgrade-time` on the embedded
+//! broker, and `durability-accepted` and `durability-first-hour` on PostgreSQL.
 
 macro_rules! system_records {
     ($($(#[$doc:meta])+ $constant:ident = $name:literal, written_by: $writer:literal, backed_up: $is_backed_up:literal;)+) => {
