@@ -168,6 +168,9 @@ pub(crate) struct Storage {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Installation<F = NodeFinding> {
     pub findings: Vec<F>,
+    /// What the durability of the responding node's broker rests on, without being verified.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub declared: Vec<String>,
 }
 
 /// `GET /nodes`.

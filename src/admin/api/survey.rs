@@ -86,7 +86,11 @@ pub(super) async fn storage(viewer: Viewer, Query(selection): Query<Selection>) 
 /// Unlike the other routes, it responds before the broker has been opened.
 pub(super) async fn installation(State(admin): State<Arc<Admin>>, operator: Option<Extension<Operator>>) -> Sorted<Installation> {
     let access = Operator::access_of(operator.as_deref());
-    Sorted(Installation { findings: admin.diagnose_installation(&access, FULL_WAIT).await })
+    let findings = admin.diagnose_installation(&access, FULL_WAIT).await;
+    let connector = admin.connector().filter(|_| access.sees_installation());
+    let declared = connector.map(|connector| connector.engine().guarantee().declared).unwrap_or_default();
+
+    Sorted(Installation { findings, declared })
 }
 
 pub(super) async fn nodes(viewer: Viewer) -> Result<Sorted<Nodes>, ApiError> {

@@ -22,6 +22,7 @@ use crate::{
         diagnosis::{causes, installation::NodeFinding, status::State},
         observer::activity::{Consumer, ConsumerKind},
     },
+    model::text::count,
 };
 
 const MAX_LISTED_CONSUMERS: usize = 20;
@@ -59,7 +60,7 @@ impl Operation for Diagnose {
         let mut examine = pin!(maybe_done(self.examine(client, &path)));
 
         let mut check = pin!(self.installation(client));
-        let installation = tokio::select! {
+        let Installation { findings: installation, declared } = tokio::select! {
             findings = &mut check => findings,
             () = &mut examine => check.await,
         };
@@ -81,10 +82,13 @@ impl Operation for Diagnose {
             None => unexamined("The broker did not respond.".into()),
         };
         json["installation"] = installation.iter().map(|finding| finding.json.clone()).collect();
+        if !declared.is_empty() {
+            json["declared"] = json!(declared);
+        }
 
         let is_healthy = !has_failed && !examined.has_problem();
         let installation = installation.into_iter().map(|finding| finding.parsed).collect();
-        print(&if self.json { vec![json.to_string()] } else { self.render(installation, examined, is_healthy) })?;
+        print(&if self.json { vec![json.to_string()] } else { self.render(installation, &declared, examined, is_healthy) })?;
         Ok(if is_healthy { Conclusion::Success } else { Conclusion::ProblemFound })
     }
 }
@@ -130,22 +134,32 @@ impl Diagnose {
     }
 
     /// The findings about the broker and the nodes. For one subscription, only those that can affect it.
-    async fn installation(&self, client: &AdminClient) -> Vec<Verbatim<NodeFinding>> {
+    async fn installation(&self, client: &AdminClient) -> Installation<Verbatim<NodeFinding>> {
         match get::<Installation<Verbatim<NodeFinding>>>(client, "/api/v1/installation").await {
             Ok(response) => {
                 let applies = |finding: &Verbatim<NodeFinding>| self.name.is_none() || finding.parsed.affects_clients;
-                response.parsed.findings.into_iter().filter(applies).collect()
+                let Installation { findings, declared } = response.parsed;
+                let declared = if self.name.is_none() { declared } else { Vec::new() };
+                Installation { findings: findings.into_iter().filter(applies).collect(), declared }
             }
             Err(error) => {
                 let summary = "The broker and the nodes could not be examined.";
                 let finding = NodeFinding::new(causes::NODE_NOT_EXAMINED, State::Unknown, summary, vec![error.message]);
-                vec![Verbatim { json: json!(finding), parsed: finding }]
+                Installation { findings: vec![Verbatim { json: json!(finding), parsed: finding }], declared: Vec::new() }
             }
         }
     }
 
-    fn render(&self, installation: Vec<NodeFinding>, mut examined: Examined, is_healthy: bool) -> Vec<String> {
+    fn render(
+        &self,
+        installation: Vec<NodeFinding>,
+        declared: &[String],
+        mut examined: Examined,
+        is_healthy: bool,
+    ) -> Vec<String> {
         let is_complete = examined.is_complete() && installation.iter().all(|finding| finding.severity != State::Unknown);
+        let [errors, warnings] = [State::Error, State::Warning]
+            .map(|severity| installation.iter().filter(|finding| finding.severity == severity).count() as u64);
         let mut lines = Vec::new();
         for finding in installation {
             lines.extend(explain(&finding.into()));
@@ -171,10 +185,17 @@ impl Diagnose {
         lines.extend((is_healthy && self.name.is_some()).then(String::new));
 
         let has_quota_advice = examined.quotas().iter().any(|quota| quota.state != State::Ok);
-        if is_healthy && !has_quota_advice && !self.is_list_only() {
-            let unknown = "No problem was found, but the state of what could not be examined is unknown.";
-            lines.push(if is_complete { "No problems found." } else { unknown }.into());
-        }
+        let verdict = if errors + warnings > 0 {
+            Some(format!("The broker and the nodes have {} and {}.", count(errors, "error"), count(warnings, "warning")))
+        } else if !is_healthy || has_quota_advice || self.is_list_only() {
+            None
+        } else if !is_complete {
+            Some("No problem was found, but the state of what could not be examined is unknown.".into())
+        } else {
+            Some(if declared.is_empty() { "No problems found." } else { "What could be verified has no problem." }.into())
+        };
+        let unverified = (!declared.is_empty()).then(|| format!("Only declared, not verified: {}.", declared.join("; ")));
+        lines.extend(verdict.into_iter().chain(unverified).reduce(|verdict, unverified| format!("{verdict} {unverified}")));
 
         let projects = examined.storage_mut().map(std::mem::take).unwrap_or_default();
         lines.extend(projects.iter().flat_map(storage::holders));
