@@ -45,7 +45,7 @@ use self::{
     clock::HeldClock,
     node::{Node, NodeSpec},
     postgres::Postgres,
-    redis::{Redis, RedisCluster, Sentinel},
+    redis::{Redis, RedisCluster, Sentinel, as_node},
 };
 
 /// As the value of `ADMIN_ADDRESS`: each server gets an address of its own.
@@ -153,10 +153,10 @@ impl Fixture {
         let path = fixture.folder.path().to_owned();
         let url = match backend {
             Backend::Embedded => format!("embedded:{}", path.join("data").display()),
-            Backend::Redis | Backend::TwoNodes => fixture.redis.insert(Redis::start(&path)).url(),
+            Backend::Redis | Backend::TwoNodes => as_node(&fixture.redis.insert(Redis::start(&path)).url()),
             Backend::Postgres | Backend::PostgresTwoNodes => fixture.postgres.insert(Postgres::start("")).url(),
-            Backend::RedisCluster => fixture.cluster.insert(RedisCluster::start(&path)).url(),
-            Backend::Sentinel => fixture.sentinel.insert(Sentinel::start(&path)).url(),
+            Backend::RedisCluster => as_node(&fixture.cluster.insert(RedisCluster::start(&path)).url()),
+            Backend::Sentinel => as_node(&fixture.sentinel.insert(Sentinel::start(&path)).url()),
         };
         for number in 0..if matches!(backend, Backend::TwoNodes | Backend::Sentinel | Backend::PostgresTwoNodes) { 2 } else { 1 }
         {

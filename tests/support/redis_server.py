@@ -9,6 +9,12 @@ from .loopback import free_port
 from .waiting import wait_until
 
 
+def documented_permissions() -> list[str]:
+    """The ACL rules that the manual gives for a node's user."""
+    manual = pathlib.Path(__file__).parents[2] / "docs/operating/redis.md"
+    return next(line for line in manual.read_text(encoding="utf-8").splitlines() if line.startswith("~gcp.*")).split()
+
+
 class RedisProcess:
     """A Redis server that syncs every write, or a Sentinel with the given configuration, in a new directory under `folder`."""
 

@@ -8,11 +8,10 @@ import redis
 from cluster import Redis
 from conftest import Clients, Server
 from support import wait_until
+from support.redis_server import documented_permissions
 
 LABELS = {"redis-stream": "true"}
 PAYLOADS = [bytes([number, 0, 255]) for number in range(200)]
-# The permissions that docs/operating/redis.md lists for a node.
-NODE_ACL = "~gcp.* &gcp.* +@read +@write +@pubsub +@connection +@transaction +@scripting +time +info +role +wait +bgrewriteaof"
 
 
 @pytest.fixture
@@ -20,9 +19,10 @@ def sides(tmp_path):
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(contextlib.closing(Redis(tmp_path)))
         native = stack.enter_context(redis.Redis("127.0.0.1", store.port, protocol=2, socket_timeout=90))
-        native.execute_command("ACL", "SETUSER", "node", "on", ">secret", *NODE_ACL.split())
+        native.execute_command("ACL", "SETUSER", "node", "on", ">secret", *documented_permissions())
         settings = {
             "BROKER_URL": f"redis://node:secret@127.0.0.1:{store.port}",
+            "DURABILITY_DECLARATIONS": "appendfsync-always",
             "ADMIN_ADDRESS": "",
             "REDIS_STREAMS": "true",
             "REDIS_STREAMS_MAX_LENGTH": "50",

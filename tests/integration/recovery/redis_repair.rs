@@ -4,11 +4,7 @@ use std::process::Command;
 
 use landline::api::proto::pubsub::CreateSnapshotRequest;
 
-use crate::fixture::{Backend, Fixture, node::binary};
-
-/// With the permissions in docs/operating/redis.md.
-const CREATE_USER: &str = "ACL SETUSER operator on >secret ~gcp.* &gcp.* +@read +@write +@pubsub +@connection +@transaction \
-                           +@scripting +time +info +role +wait +bgrewriteaof +cluster|slots";
+use crate::fixture::{Backend, Fixture, node::binary, redis::as_node};
 
 /// Returns the exit code and the output of a command.
 pub async fn run(url: &str, arguments: &[&str]) -> (i32, String) {
@@ -34,10 +30,7 @@ async fn a_cluster_is_verified_and_repaired_with_the_documented_permissions() {
     api.ok(CreateSnapshotRequest { name: api.snapshot("kept"), subscription, ..Default::default() }).await;
 
     let cluster = fixture.cluster.as_ref().unwrap();
-    for shard in &cluster.nodes {
-        assert!(shard.responds(&Vec::from_iter(CREATE_USER.split_whitespace()), "+OK"));
-    }
-    let url = &cluster.url().replace("://", "://operator:secret@");
+    let url = &as_node(&cluster.url());
     assert_output(url, &["verify"], 0, "No problems found. Messages checked: 4.").await;
 
     for shard in &cluster.nodes {

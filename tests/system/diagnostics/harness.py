@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from support import BINARY, Node, Postgres, RedisProcess, free_port
+from support.redis_server import documented_permissions
 
-# The permissions in docs/operating/redis.md.
-REDIS_PERMISSIONS = "~gcp.* &gcp.* +@read +@write +@pubsub +@connection +@transaction +@scripting +time +info +role +wait".split()
+REDIS_PERMISSIONS = documented_permissions()
 
 
 def redis_url(server: RedisProcess, scheme: str = "redis") -> str:

@@ -167,7 +167,8 @@ class Redis(CheckConfig):
 
             for rules in (REDIS_PERMISSIONS, ["-eval"]):
                 server.ask("ACL", "SETUSER", "app", *rules)
-                self.assert_result(self.check({"BROKER_URL": url}), 0, "durability: none")
+                declared = {"BROKER_URL": url, "DURABILITY_DECLARATIONS": "appendfsync-always"}
+                self.assert_result(self.check(declared), 0, "effective durability")
 
 
 class PostgreSQL(CheckConfig):

@@ -242,22 +242,6 @@ async fn an_unfit_server_is_refused_at_the_start_with_the_reason() {
     assert!(matches!(start(&nobody).await, Err(EngineError::Unavailable(_))));
 }
 
-/// What the README says that a user of Redis needs.
-const RIGHTS: [&str; 12] = [
-    "~gcp.*",
-    "&gcp.*",
-    "+@read",
-    "+@write",
-    "+@pubsub",
-    "+@connection",
-    "+@transaction",
-    "+@scripting",
-    "+time",
-    "+info",
-    "+role",
-    "+wait",
-];
-
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_user_needs_the_rights_that_are_documented_and_each_of_them() {
@@ -266,7 +250,8 @@ async fn a_user_needs_the_rights_that_are_documented_and_each_of_them() {
         let _: String = server.command(0, &[&["ACL", "SETUSER", "app", "reset", "on", ">pw", "-@all"], rights].concat());
     };
     let url = server.url(0).replace("redis://", "redis://app:pw@");
-    allow(&RIGHTS);
+    let documented = conformance::redis_process::documented_permissions();
+    allow(&documented);
     start(&url).await.unwrap().ready().await.unwrap();
     let mut rig = Rig::notified_on(&url).await;
     let queue = rig.queue(1, |_| {}).await;
@@ -277,12 +262,31 @@ async fn a_user_needs_the_rights_that_are_documented_and_each_of_them() {
     expect("a wakeup", session.woken()).await;
     drop(rig);
     // Only replication needs EVAL.
-    allow(&[&RIGHTS[..], &["-eval", "-evalsha"]].concat());
+    allow(&[&documented[..], &["-eval", "-evalsha"]].concat());
     start(&url).await.unwrap().ready().await.unwrap();
     for lacking in ["&gcp.*", "+@read", "+@pubsub", "+@transaction", "+@scripting", "+time", "+info"] {
-        allow(&RIGHTS.into_iter().filter(|right| *right != lacking).collect::<Vec<_>>());
+        allow(&documented.iter().copied().filter(|right| *right != lacking).collect::<Vec<_>>());
         let refused = start(&url).await.err().unwrap_or_else(|| panic!("{lacking}")).to_string();
         assert!(refused.contains("permission"), "{lacking}: {refused}");
+    }
+}
+
+#[test]
+#[ignore = "needs Redis; run tests/run"]
+fn the_documented_user_cannot_harm_other_users_of_the_server() {
+    let server = Server::start(&[]);
+    let rules = conformance::redis_process::documented_permissions();
+    server.command::<()>(0, &[&["ACL", "SETUSER", "app", "on", ">pw"][..], &rules].concat());
+    let allows = |command: &str| {
+        let words: Vec<_> = ["ACL", "DRYRUN", "app"].into_iter().chain(command.split(' ')).collect();
+        server.command::<String>(0, &words) == "OK"
+    };
+
+    assert!(allows("DEL gcp.key"));
+    let harmful = "FLUSHALL,FLUSHDB,SWAPDB 0 1,KEYS *,DEL other,CLIENT KILL TYPE normal,CLIENT PAUSE 1,CLIENT LIST,FUNCTION FLUSH,\
+                   FUNCTION RESTORE x,FUNCTION KILL,SCRIPT FLUSH,SCRIPT KILL,CONFIG GET requirepass";
+    for command in harmful.split(',') {
+        assert!(!allows(command), "{command}");
     }
 }
 
