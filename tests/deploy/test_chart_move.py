@@ -39,6 +39,14 @@ class Move(unittest.TestCase):
                 self.assertIn(MOVE_FROM, container["env"])
                 self.assertIn(broker, container["env"])
 
+    def test_a_declaration_reaches_the_job_and_the_new_pods_but_no_older_pod(self) -> None:
+        objects = render(VALUES | {"settings": {"DURABILITY_DECLARATIONS": "managed-storage"}})
+        variable = {"name": "CONNECTORS_GCP_DURABILITY_DECLARATIONS", "value": "managed-storage"}
+
+        for kind in ("Job", "Deployment"):
+            self.assertIn(variable, pod(one(objects, kind))["containers"][0]["env"])
+        self.assertNotIn(variable["name"], one(objects, "ConfigMap")["data"])
+
     def test_a_changed_job_has_another_name(self) -> None:
         names = {one(render(VALUES | {"image": {"tag": tag}}), "Job")["metadata"]["name"] for tag in ("a", "a", "b")}
         self.assertEqual(len(names), 2)

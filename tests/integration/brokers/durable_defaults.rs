@@ -74,6 +74,10 @@ impl Attempt {
         eventually("the node is ready", SOON, async || rest::get(self.admin, "/readyz").await.status == 200).await;
     }
 
+    fn last_line_of_diagnose(&self) -> String {
+        run(&self.node.spec.env, self.directory.path(), &["diagnose"]).1.lines().last().unwrap().to_owned()
+    }
+
     async fn reports_an_error(&self, cause: &str) {
         eventually("diagnose fails", SOON, async || {
             let (code, output) = run(&self.node.spec.env, self.directory.path(), &["diagnose"]);
@@ -128,7 +132,7 @@ async fn a_server_is_rejected_until_its_append_only_file_is_complete() {
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
-async fn replicas_replace_the_sync_but_not_the_append_only_file() {
+async fn replicas_replace_neither_the_append_only_file_nor_its_sync() {
     let directory = tempfile::tempdir().unwrap();
     let sentinel = Sentinel::start(directory.path());
     let cluster = RedisCluster::start(directory.path());
@@ -142,9 +146,14 @@ async fn replicas_replace_the_sync_but_not_the_append_only_file() {
         attempt.assert_rejects("appendonly no").await;
 
         assert!(server.responds(&["CONFIG", "SET", "appendonly", "yes"], "+OK"));
-        attempt.becomes_ready().await;
         server.wait_for_rewrite();
-        assert_checks(&defaults, 0, &["appendfsync everysec"]);
+        assert_checks(&defaults, 1, &["appendfsync everysec", "add accept-unsynced to DURABILITY_DECLARATIONS"]);
+        assert_checks(&settings(&url, &[("DURABILITY_DECLARATIONS", "accept-unsynced")]), 0, &["# declared: "]);
+        eventually("the node rejects it", SOON, async || attempt.node.log_tail().contains("appendfsync everysec")).await;
+        attempt.assert_rejects("appendfsync everysec").await;
+
+        assert!(server.responds(&["CONFIG", "SET", "appendfsync", "always"], "+OK"));
+        attempt.becomes_ready().await;
     }
 }
 
@@ -162,6 +171,22 @@ async fn a_running_node_keeps_serving_when_redis_stops_syncing() {
 
     attempt.api.publish_texts(&topic, &["kept"]).await;
     assert_eq!(texts(&attempt.api.pull(&subscription, 1).await), ["kept"]);
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn the_last_line_of_diagnose_has_the_warnings_and_what_is_only_declared() {
+    let directory = tempfile::tempdir().unwrap();
+    let redis = Redis::launch(directory.path(), &[]);
+
+    let disposable = Attempt::start(&settings(&redis.url(), &[("DURABILITY", "none")])).await;
+    assert_eq!(disposable.last_line_of_diagnose(), "The broker and the nodes have 0 errors and 1 warning.");
+
+    let managed = Attempt::start(&settings(&format!("{}/1?persistence=managed", redis.url()), &[])).await;
+    assert_eq!(
+        managed.last_line_of_diagnose(),
+        "What could be verified has no problem. Only declared, not verified: a service keeps the data of Redis (persistence=managed)."
+    );
 }
 
 async fn streams(primary: &Postgres) {
@@ -194,6 +219,87 @@ async fn no_store_is_created_on_a_server_whose_standbys_are_asynchronous() {
     attempt.becomes_ready().await;
 }
 
+fn let_the_first_hour_pass(primary: &Postgres) {
+    primary.sql(
+        "UPDATE landline.records SET body = (encode(body, 'escape')::bigint - 3600000)::text::bytea \
+         WHERE name = 'durability-first-hour' AND body <> 'objected'",
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_standby_in_the_first_hour_stops_only_publishes_until_it_is_synchronous() {
+    let primary = Postgres::start("");
+    let defaults = settings(&primary.url(), &[]);
+    let attempt = Attempt::start(&defaults).await;
+    let (api, other) = (&attempt.api, Attempt::start(&defaults).await);
+    let (topic, subscription) = api.pair().await;
+    api.publish_texts(&topic, &["kept"]).await;
+    let (probe, grpc) =
+        (api.create_topic("probe").await, Api::connect(&[other.node.address], "shop".into(), Transport::Grpc).await);
+    let confirms = async |api: &Api| api.call(publish_request(&probe, [message("m")])).await.is_ok();
+
+    let _standby = primary.standby();
+    for api in [api, &grpc] {
+        eventually("publishes are rejected", SOON, async || !confirms(api).await).await;
+        let failure = api.failure(publish_request(&topic, [message("m")])).await;
+        assert!(failure.code == Code::FailedPrecondition && failure.message.contains("replicates asynchronously"), "{failure:?}");
+    }
+    assert_eq!(rest::get(attempt.admin, "/readyz").await.status, 200);
+    attempt.reports_an_error("Publishes are rejected").await;
+    let received = api.pull(&subscription, 1).await;
+    assert_eq!(texts(&received), ["kept"]);
+    api.ack(&subscription, &received).await;
+
+    let stage = "SELECT encode(body, 'escape') FROM landline.records WHERE name = 'durability-first-hour'";
+    eventually("time no longer ends the hour", SOON, async || primary.sql(stage) == "objected").await;
+    assert_checks(&defaults, 1, &["replicates asynchronously"]);
+    assert_checks(&settings(&format!("{}?failover=managed", primary.url()), &[]), 0, &["# declared: "]);
+    Attempt::start(&defaults).await.assert_rejects("replicates asynchronously").await;
+
+    primary.set("synchronous_standby_names", "walreceiver");
+    for api in [api, &grpc] {
+        eventually("publishes are confirmed", SOON, async || confirms(api).await).await;
+    }
+    eventually("another hour begins", SOON, async || primary.sql(stage) != "objected").await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_restored_store_has_no_first_hour() {
+    let primary = Postgres::start("");
+    let defaults = settings(&primary.url(), &[]);
+    assert_eq!(run(&defaults, &std::env::temp_dir(), &["restore", ARCHIVE]).0, 0);
+
+    let _replica = primary.standby();
+    streams(&primary).await;
+    let attempt = Attempt::start(&defaults).await;
+    attempt.reports_an_error("replicates asynchronously").await;
+    let topic = attempt.api.create_topic("after-the-restore").await;
+    attempt.api.publish_texts(&topic, &["kept"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn the_declarations_in_the_error_cover_a_service_without_fsync_and_its_archiver() {
+    let primary = Postgres::start("fsync = off");
+    primary.sql("SELECT pg_create_physical_replication_slot('archive')");
+    let _archiver = primary.synchronous_archiver("vault");
+    let declaring = |list| settings(&primary.url(), &[("DURABILITY_DECLARATIONS", list)]);
+
+    assert_checks(&declaring(""), 1, &["add managed-storage to DURABILITY_DECLARATIONS", "(archiver:archive, archiver:vault)"]);
+    assert_checks(&declaring("managed-storage"), 1, &["replicates asynchronously"]);
+    assert_checks(&declaring("managed-storage,archiver:vault"), 0, &["# warning: ", "(archiver:archive)"]);
+
+    let all = declaring("managed-storage,archiver:vault,archiver:archive");
+    let line = Attempt::start(&all).await.last_line_of_diagnose();
+    assert!(line.starts_with("What could be verified has no problem.") && line.contains("(managed-storage)"), "{line}");
+
+    let _standby = primary.standby();
+    streams(&primary).await;
+    assert_checks(&all, 1, &["replicates asynchronously"]);
+}
+
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
 async fn a_read_replica_that_is_added_later_stops_no_node() {
@@ -201,6 +307,7 @@ async fn a_read_replica_that_is_added_later_stops_no_node() {
     let defaults = settings(&primary.url(), &[]);
     let mut attempt = Attempt::start(&defaults).await;
     let (topic, subscription) = attempt.api.pair().await;
+    let_the_first_hour_pass(&primary);
 
     let _replica = primary.standby();
     attempt.reports_an_error("replicates asynchronously").await;

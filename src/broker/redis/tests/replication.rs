@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use super::{server::Server, *};
 use crate::broker::{Guarantee, conformance::Shorthand};
 
-const SYNCED: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
+pub const SYNCED: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 
 pub fn run(server: &Server, command: &str) {
     server.command::<()>(0, &command.split(' ').collect::<Vec<_>>());
@@ -25,8 +25,8 @@ pub async fn publish(rig: &Rig, text: &str) -> Result<Appended, EngineError> {
     rig.append(vec![EncodedMessage::encode(text.as_bytes(), [], "")], Vec::new()).await
 }
 
-fn url_without_config(server: &Server) -> String {
-    run(server, "ACL SETUSER app on >pw ~gcp.* &gcp.* +@all -config");
+pub fn url_without_config(server: &Server) -> String {
+    run(server, &format!("ACL SETUSER app on >pw {}", conformance::redis_process::documented_permissions().join(" ")));
     server.url(0).replace("redis://", "redis://app:pw@")
 }
 
@@ -35,7 +35,7 @@ async fn guarantee(url: &str, durability: Durability) -> Result<Guarantee, Strin
 }
 
 /// What `check-config` and a starting node find.
-async fn judged(url: &str, options: Options) -> Result<Guarantee, String> {
+pub async fn judged(url: &str, options: Options) -> Result<Guarantee, String> {
     let probed = probe(url.into(), options.clone()).await.and_then(|probed| match probed {
         Probed::Suitable(guarantee) => Ok(guarantee),
         Probed::Unsuitable(error) => Err(error),
@@ -338,8 +338,8 @@ async fn fsync_is_reported_only_if_it_is_verified() {
     let server = Server::start(&SYNCED);
     let (full, restricted) = (server.url(0), url_without_config(&server));
     assert_eq!(guarantee(&full, Durability::AsConfigured).await, Ok(Guarantee { fsync: true, ..Guarantee::default() }));
-    let unverified = guarantee(&restricted, Durability::Fsync).await.unwrap();
-    assert!(!unverified.fsync && unverified.risks[0].contains("cannot be verified"), "{unverified:?}");
+    run(&server, "ACL SETUSER app -@connection +auth +ping +select");
+    assert!(guarantee(&restricted, Durability::Fsync).await.unwrap_err().contains("cannot be verified"));
     for (setting, url) in
         [("no-appendfsync-on-rewrite yes", &full), ("appendfsync everysec", &full), ("appendonly no", &restricted)]
     {
@@ -356,19 +356,22 @@ async fn fsync_is_reported_only_if_it_is_verified() {
 async fn managed_persistence_removes_only_the_risks_that_a_node_cannot_judge() {
     let server = Server::start(&SYNCED);
     let restricted = url_without_config(&server);
+    run(&server, "ACL SETUSER app -@connection +auth +ping +select");
     let managed = format!("{restricted}?persistence=managed");
     for setting in ["appendonly yes", "appendonly no"] {
         run(&server, &format!("CONFIG SET {setting}"));
-        let advice =
-            guarantee(&restricted, Durability::AsConfigured).await.map_or_else(|error| error, |found| found.risks.concat());
+        let advice = guarantee(&restricted, Durability::AsConfigured).await.unwrap_err();
         assert!(advice.contains("add persistence=managed"), "{advice}");
-        assert_eq!(guarantee(&managed, Durability::AsConfigured).await, Ok(Guarantee::default()));
+        let found = guarantee(&managed, Durability::AsConfigured).await.unwrap();
+        assert!(found.risks.is_empty() && found.declared[0].contains("persistence=managed"), "{found:?}");
     }
     assert!(guarantee(&managed, Durability::Fsync).await.unwrap_err().ends_with("appendonly no"));
 
     run(&server, "CONFIG SET appendonly yes appendfsync everysec");
-    let risks = guarantee(&managed, Durability::Fsync).await.unwrap().risks;
-    assert!(risks[0].starts_with("fsync cannot be verified") && !risks[0].contains("persistence=managed"), "{risks:?}");
+    let idle = "aof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0";
+    eventually("the end of the rewrite", async || server.info("persistence").contains(idle)).await;
+    let error = guarantee(&managed, Durability::Fsync).await.unwrap_err();
+    assert!(error.contains("fsync cannot be verified") && !error.contains("persistence=managed"), "{error}");
 
     let visible = guarantee(&format!("{}?persistence=managed", server.url(0)), Durability::AsConfigured).await.unwrap();
     assert!(visible.risks[0].contains("appendfsync everysec"), "{visible:?}");

@@ -31,8 +31,11 @@ async fn the_log_check_config_console_and_metrics_agree(backend: Backend) {
     };
     let shows = |text: &str, summary: String| text.contains(&summary) && text.contains("(appendfsync no)") == (risks > 0);
     eventually("the log", SOON, async || shows(&fixture.nodes[0].log_tail(), format!("durability=\"{summary}\""))).await;
-    let printed = check_config(&url);
-    assert!(shows(&printed, format!("# effective durability: {summary}\n")), "{printed}");
+    // A running node only reports a server that a starting one would reject.
+    let output = Command::new(binary()).arg("check-config").env("CONNECTORS_GCP_BROKER_URL", &url).output().unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(output.status.success(), risks == 0, "{printed}");
+    assert!(shows(&printed, format!("# effective durability: {}\n", if risks == 0 { summary } else { "unknown" })), "{printed}");
     assert_eq!(printed.contains("durability: fsync"), fsync == 1, "{printed}");
     let get = async |path: &str| reqwest::get(format!("http://{}{path}", fixture.admins[0])).await.unwrap().text().await.unwrap();
     let (page, metrics) = (get("/").await, get("/metrics").await);

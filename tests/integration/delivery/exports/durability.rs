@@ -7,6 +7,7 @@ for_one_backend!(
     a_commit_that_no_standby_confirms_is_not_acknowledged,
     only_existing_exports_write_to_a_server_with_an_asynchronous_standby,
     a_preloaded_export_waits_until_its_server_is_durable,
+    a_dataset_has_its_own_declarations,
     the_uncommitted_rows_of_a_frozen_node_do_not_block_an_export
 );
 
@@ -99,6 +100,24 @@ async fn a_preloaded_export_waits_until_its_server_is_durable(backend: Backend) 
     database.set("fsync", "on");
     site.wait_until_drained("export").await;
     assert_eq!(database.sql("SELECT count(*) FROM sales.orders"), "2");
+}
+
+async fn a_dataset_has_its_own_declarations(backend: Backend) {
+    let database = Postgres::start("fsync = off");
+    let mut site = Site::start(backend, Some(&database)).await;
+    create_tables(&database, "CREATE TABLE orders (data text)");
+    let topic = site.api.create_topic("orders").await;
+    let export = json!({"bigqueryConfig": {"table": "shop.sales.orders"}});
+
+    let rejection = site.create("export", &topic, export.clone()).await.json().to_string();
+    assert!(rejection.contains("add managed-storage to durability_declarations"), "{rejection}");
+
+    let file = site.directory.path().join("exports.yaml");
+    let mut mapping: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    mapping["datasets"]["shop.sales"]["durability_declarations"] = json!("managed-storage");
+    fs::write(&file, mapping.to_string()).unwrap();
+    site.fixture.crash_and_restart();
+    site.create("export", &topic, export).await.success();
 }
 
 async fn the_uncommitted_rows_of_a_frozen_node_do_not_block_an_export(backend: Backend) {
