@@ -1,9 +1,13 @@
 //! Reads `ENCRYPTION_KEYS_FILE`, and reloads it.
 
-use std::path::Path;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use super::Error;
 use crate::{
+    connector::{Connector, encryption::Encryption},
     model::encryption::EncryptionKeys,
     settings::{Config, keys::ENVIRONMENT_PREFIX},
     tls::Watched,
@@ -22,18 +26,28 @@ pub(super) fn load(config: &Config) -> Result<EncryptionKeys, Error> {
     keys.map(Option::unwrap_or_default).map_err(|why| Error::File(format!("{ENVIRONMENT_PREFIX}ENCRYPTION_KEYS_FILE: {why}")))
 }
 
-/// Passes each valid version of the file to `apply`, beginning with the current one, which may be newer than what was loaded.
-pub(super) fn follow(config: &Config, apply: impl Fn(EncryptionKeys) + Send + 'static) {
+/// Gives the node each acceptable version of the file, beginning with the current one, which may be newer than what was loaded.
+pub(super) fn follow(config: &Config, connector: &Connector) {
     // A pipe can be read only once.
     let Some(path) = path(config).filter(|path| path.is_file() || !path.exists()).map(Path::to_owned) else { return };
     let watched = Watched::new([path.clone()]).unseen();
 
-    let reload = move || {
-        let keys = EncryptionKeys::read(&path)?;
+    let reloader = Arc::new(Reloader { path, encryption: connector.encryption.clone() });
+    crate::util::task::spawn(watched.follow_async(FileKind::EncryptionKeys, WARNING, move || reloader.clone().reload()));
+}
+
+struct Reloader {
+    path: PathBuf,
+    encryption: Arc<Encryption>,
+}
+
+impl Reloader {
+    async fn reload(self: Arc<Self>) -> Result<(), String> {
+        let keys = EncryptionKeys::read(&self.path)?;
+
         let count = keys.keys.len();
-        apply(keys);
+        self.encryption.reload(keys).await;
         tracing::info!(keys = count, "loaded the encryption keys");
         Ok(())
-    };
-    crate::util::task::spawn(watched.follow(FileKind::EncryptionKeys, WARNING, reload));
+    }
 }

@@ -91,8 +91,7 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
         tracing::warn!("MAX_MESSAGE_BYTES has no effect above its default, because a publish request is limited to 10 MB");
     }
 
-    let in_use = connector.encryption.clone();
-    encryption::follow(config, move |keys| in_use.set_keys(keys));
+    encryption::follow(config, &connector);
     Ok(Core { broker, connector, push, exports, preload })
 }
 

@@ -173,6 +173,7 @@ fn create(file: &mut EncryptionKeys, arguments: &Create) -> Result<String, Encry
 
     if arguments.default {
         file.default_key = Some(name.clone());
+        file.allows_plain_text = false;
         line += " It is the default key.";
     }
     Ok(line)

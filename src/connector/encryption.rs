@@ -5,13 +5,17 @@
 
 mod agreement;
 mod cipher;
+mod history;
 mod keys;
 mod topic;
 mod waits;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -49,7 +53,7 @@ pub(crate) enum KeyState {
     Encrypted(String),
     /// Publishes fail, because this node has no version that the topic's project may use.
     Missing(String),
-    /// Another running node lacks the key. Publishes fail if the topic requires encryption.
+    /// Another running node lacks the key. Publishes fail if the topic or the installation has encrypted before.
     Unshared(String),
     /// An earlier release accepted the name, and it has no effect until its key is added.
     Ignored(String),
@@ -80,7 +84,7 @@ pub(crate) struct Encryption {
     membership: Arc<Membership>,
     is_emulator: bool,
     view: watch::Sender<View>,
-    /// This node has keys, or another has a default key. Publishers need not read the view otherwise.
+    /// This node has keys, or the installation has a default key. Publishers need not read the view otherwise.
     is_configured: AtomicBool,
     keys_changed: Notify,
     progress: Progress,
@@ -113,8 +117,19 @@ impl Encryption {
         Ok(encryption)
     }
 
-    /// Replaces the keys after their file has changed.
-    pub fn set_keys(&self, file: EncryptionKeys) {
+    /// Replaces the keys after their file has changed, and records what the file adds to the installation's history.
+    pub async fn reload(&self, file: EncryptionKeys) {
+        if self.view.borrow().keys.file == file {
+            return;
+        }
+
+        self.set_keys(file);
+        if let Err(error) = self.refresh(Duration::ZERO).await {
+            tracing::debug!(%error, "cannot record the new encryption keys yet");
+        }
+    }
+
+    pub(in crate::connector) fn set_keys(&self, file: EncryptionKeys) {
         if self.view.borrow().keys.file != file {
             let keys = Arc::new(Keys::new(file));
             self.update_view(|view| view.keys = keys);

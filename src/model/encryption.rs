@@ -23,6 +23,8 @@ pub(crate) struct EncryptionKeys {
     pub keys: BTreeMap<String, EncryptionKey>,
     /// For topics that name no key. It is in `keys`, and allows every project.
     pub default_key: Option<String>,
+    /// The file has `default_key: none`. A file that merely lacks a default key may be an older copy.
+    pub allows_plain_text: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -43,7 +43,15 @@ impl Watched {
 
     /// Calls `reload` whenever a file changes, for ever. Until it succeeds, and while a file is missing, the failure is among
     /// the [`reload_status::failures`]. `warning` is logged with each new error.
-    pub(crate) async fn follow(mut self, kind: FileKind, warning: &str, mut reload: impl FnMut() -> Result<(), String>) {
+    pub(crate) async fn follow(self, kind: FileKind, warning: &str, mut reload: impl FnMut() -> Result<(), String>) {
+        self.follow_async(kind, warning, move || std::future::ready(reload())).await;
+    }
+
+    /// The same for a reload that waits. The files are not looked at meanwhile.
+    pub(crate) async fn follow_async<F>(mut self, kind: FileKind, warning: &str, mut reload: impl FnMut() -> F)
+    where
+        F: Future<Output = Result<(), String>>,
+    {
         let status = Arc::new(Mutex::new(None::<String>));
         reload_status::register(kind, &status);
 
@@ -61,6 +69,8 @@ impl Watched {
             let error = match unreadable {
                 Some(error) if missing_looks == MISSING_LOOKS => Some(error),
                 None if is_due => {
+                    let outcome = reload().await;
+                    let reload = || outcome;
                     is_due = false;
                     looks_since_reload = 0;
                     reload().err()

@@ -228,7 +228,7 @@ fn encryption(text: &mut dyn Sink, connector: &Connector) {
 
     let mut missing: BTreeSet<_> = encryption.waits().into_iter().map(|wait| wait.key).collect();
     for topic in topics {
-        if let KeyState::Missing(key) = encryption.state_of(&topic.settings.key()) {
+        if let KeyState::Missing(key) | KeyState::Unshared(key) = encryption.state_of(&topic.settings.key()) {
             missing.insert(key);
         }
     }

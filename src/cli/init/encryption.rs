@@ -49,7 +49,11 @@ pub(in crate::cli) fn apply_command(directory: &Path) -> Result<String, InitErro
 
 pub(super) fn file() -> NewFile {
     let key = EncryptionKey { versions: vec![KeyVersion::generate(1)], projects: Projects([EVERY_PROJECT.to_owned()].into()) };
-    let keys = EncryptionKeys { keys: [(DEFAULT_KEY.to_owned(), key)].into(), default_key: Some(DEFAULT_KEY.to_owned()) };
+    let keys = EncryptionKeys {
+        keys: [(DEFAULT_KEY.to_owned(), key)].into(),
+        default_key: Some(DEFAULT_KEY.to_owned()),
+        allows_plain_text: false,
+    };
     NewFile::secret(FILE, "the keys that encrypt the messages", text(&keys))
 }
 

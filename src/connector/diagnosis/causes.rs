@@ -357,9 +357,9 @@ causes! {
         ENCRYPTION_KEY_UNSHARED {
             name: "encryption_key_missing",
             when: "Another running node lacks the topic's key.",
-            remedy: "Give every node the same `ENCRYPTION_KEYS_FILE`. Until then, a topic that has never \
-                     needed a key stores plain text, and any other rejects publishes.",
-            metric: "`landline_encryption_rejected_publishes_total`",
+            remedy: "Give every node the same `ENCRYPTION_KEYS_FILE`. Until then, the topic rejects publishes. It stores \
+                     plain text only if it has never needed a key, and the installation has had no default key.",
+            metric: "`landline_encryption_key_missing`",
         }
         TOPIC_KEY_UNUSED {
             name: "topic_key_unused",

@@ -30,7 +30,7 @@ use crate::{
         ConnectorError,
         cluster::{
             liveness::{self, Instance},
-            records::{self, ABSENT, ENCRYPTION_NODES, ENCRYPTION_VERSIONS, SECRET},
+            records::{self, ABSENT, ENCRYPTION_HISTORY, ENCRYPTION_NODES, ENCRYPTION_VERSIONS, SECRET},
         },
         record,
         retry_budget::RetryBudget,
@@ -96,13 +96,15 @@ impl Encryption {
     }
 
     /// Reads the records, unless another task has begun to do so within `max_age`.
-    async fn refresh(&self, max_age: Duration) -> Result<View, ConnectorError> {
+    pub(super) async fn refresh(&self, max_age: Duration) -> Result<View, ConnectorError> {
         let asked = Instant::now();
         let mut read_at = self.progress.read_at.lock().await;
         if read_at.is_none_or(|at| at + max_age <= asked) {
             let began = Instant::now();
             let agreement = Arc::new(self.read_agreement().await?);
-            self.update_view(|view| view.agreement = agreement);
+            let (history, version) = self.read_history().await?;
+            self.update_view(|view| (view.agreement, view.history) = (agreement, Arc::new(history)));
+            self.extend_history(version).await?;
             *read_at = Some(began);
         }
         Ok(self.view())
@@ -276,7 +278,8 @@ impl Encryption {
 
 /// Waits until one of the records may have changed. Returns false if the broker has closed.
 async fn next_change(events: &mut Receiver<Event>) -> bool {
-    let is_followed = |name: &str| name == SECRET || name == ENCRYPTION_VERSIONS || name.starts_with(ENCRYPTION_NODES);
+    let is_followed =
+        |name: &str| [SECRET, ENCRYPTION_VERSIONS, ENCRYPTION_HISTORY].contains(&name) || name.starts_with(ENCRYPTION_NODES);
     loop {
         match events.recv().await {
             Ok(Event::RecordChanged { kind: Kind::System, name }) if is_followed(&name) => return true,
@@ -292,7 +295,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::connector::encryption::KeyHistory;
+    use crate::connector::encryption::{KeyHistory, history::History};
 
     fn assert_round_trip<T: Serialize + DeserializeOwned>(stored: &Record) {
         assert_eq!(record::encode(&record::decode::<T>(stored).unwrap()).unwrap(), stored.body);
@@ -309,6 +312,7 @@ mod tests {
         assert_round_trip::<Announcement>(&stored(0, ENCRYPTION_NODES));
         assert_round_trip::<Ledger>(&stored(1, ENCRYPTION_VERSIONS));
         assert_round_trip::<KeyHistory>(&stored(2, "history"));
+        assert_round_trip::<History>(&stored(4, ENCRYPTION_HISTORY));
 
         assert!(secret::excludes_older_releases(&stored(3, SECRET)));
         assert_eq!([SECRET, "other"].map(|name| record::decode::<String>(&stored(3, name)).is_ok()), [true, false]);

@@ -204,7 +204,7 @@ mod tests {
 
     fn keys(secret: u8) -> Arc<Keys> {
         let key = EncryptionKey { versions: vec![KeyVersion::new(3, [secret; 32])], projects: Projects(BTreeSet::new()) };
-        Arc::new(Keys::new(EncryptionKeys { keys: [(NAME.to_owned(), key)].into(), default_key: None }))
+        Arc::new(Keys::new(EncryptionKeys { keys: [(NAME.to_owned(), key)].into(), ..Default::default() }))
     }
 
     fn encryptor() -> Encryptor {

@@ -7,7 +7,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::cipher::{KeyLabel, Version};
+use super::{
+    cipher::{KeyLabel, Version},
+    history::History,
+};
 use crate::{
     connector::cluster::liveness::Instance,
     model::encryption::{EncryptionKeys, KeyId},
@@ -96,15 +99,20 @@ pub(super) struct Agreement {
 pub(super) struct View {
     pub keys: Arc<Keys>,
     pub agreement: Arc<Agreement>,
+    pub history: Arc<History>,
 }
 
 impl View {
     /// The versions that this node has and that no node has destroyed, newest first. An older copy of the file still has a
     /// destroyed version, and the latest copy would erase whatever that encrypted.
     pub fn enabled<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
+        self.keys.ids_of(name).filter(move |id| !self.is_destroyed(id)).filter_map(move |id| self.keys.held.get(&id))
+    }
+
+    /// Whether another node or an earlier file has destroyed the version.
+    pub fn is_destroyed(&self, id: &KeyId) -> bool {
         let Agreement { nodes, ledger, .. } = &*self.agreement;
-        let is_destroyed = move |id: &KeyId| ledger.swept.contains(id) || nodes.values().any(|node| node.destroyed.contains(id));
-        self.keys.ids_of(name).filter(move |id| !is_destroyed(id)).filter_map(move |id| self.keys.held.get(&id))
+        self.history.destroyed.contains(id) || ledger.swept.contains(id) || nodes.values().any(|node| node.destroyed.contains(id))
     }
 
     /// The newest version that is in use or may be put to use.
@@ -132,7 +140,16 @@ impl View {
     pub fn default_key(&self) -> Option<&str> {
         let in_use = &self.agreement.ledger.in_use;
         let of_others = || self.agreement.nodes.values().find(|node| !node.default_versions.is_disjoint(in_use));
-        self.keys.file.default_key.as_deref().or_else(|| of_others()?.default_key.as_deref())
+        self.keys.file.default_key.as_deref().or_else(|| of_others()?.default_key.as_deref()).or(self.agreed_default_key())
+    }
+
+    /// The last default key that every node had, unless this node's file explicitly has none.
+    pub fn agreed_default_key(&self) -> Option<&str> {
+        self.history.default_key.as_deref().filter(|_| !self.keys.file.allows_plain_text)
+    }
+
+    pub fn has_any_other_default(&self) -> bool {
+        self.agreement.nodes.values().any(|node| node.default_key.is_some())
     }
 
     /// Whether another node has a default key other than this one.

@@ -65,7 +65,7 @@ impl<'a> TopicKey<'a> {
 
         let named = Some(named).filter(|named| view.keys.allows(named, self.topic.name.project()));
         let used = Some(self.history.used.as_str()).filter(|used| !used.is_empty());
-        [named, view.default_key(), used].into_iter().flatten().collect()
+        [named, view.default_key(), used, view.agreed_default_key()].into_iter().flatten().collect()
     }
 
     /// What the record must say before a message is encrypted with this key.
@@ -132,8 +132,8 @@ impl Encryption {
             } else if let Some(version) = self.version_of(&view, key).await? {
                 let history = topic.history_for(key, &view);
                 return Ok(if history == *topic.history { Choice::Encrypt(version) } else { Choice::Record(history) });
-            } else if topic.requires_encryption() {
-                // Any other topic keeps working while its first key reaches the nodes one by one.
+            } else if topic.requires_encryption() || view.agreed_default_key().is_some() {
+                // Any other topic keeps working while the first key reaches the nodes one by one.
                 rejection.get_or_insert_with(|| (key, unshared(key)));
             }
         }

@@ -24,6 +24,7 @@ const HEADER: &str = "\
 # Landline's encryption keys. If this file is lost, so are the messages: back it up, and keep it out of version control.
 # `landline encryption-keys` rewrites this file, and does not keep comments.
 ";
+const NO_DEFAULT: &str = "none";
 const RESTORE: &str = "restore the file from its backup";
 
 impl EncryptionKeys {
@@ -52,7 +53,10 @@ impl EncryptionKeys {
             file.keys.insert(name.clone(), key);
         }
 
-        file.default_key = root.get("default_key").map(|node| file.read_default_key(node)).transpose()?;
+        match root.get("default_key") {
+            Some(node) if node.text() == Some(NO_DEFAULT) => file.allows_plain_text = true,
+            node => file.default_key = node.map(|node| file.read_default_key(node)).transpose()?,
+        }
         Ok(file)
     }
 
@@ -61,7 +65,7 @@ impl EncryptionKeys {
         match node.text().and_then(|name| self.keys.get_key_value(name)) {
             Some((name, key)) if key.projects.allows_all() => Ok(name.clone()),
             Some(_) => Err((node.place, "default_key: the key is for all topics, so it must have `projects: [\"*\"]`".into())),
-            None => Err((node.place, "default_key: must be the name of a key in this file".into())),
+            None => Err((node.place, "default_key: must be the name of a key in this file, or none".into())),
         }
     }
 
@@ -72,6 +76,8 @@ impl EncryptionKeys {
         let mut text = HEADER.to_owned();
         if let Some(name) = &self.default_key {
             text += &format!("default_key: {}\n", quoted(name));
+        } else if self.allows_plain_text {
+            text += &format!("default_key: {NO_DEFAULT}\n");
         }
 
         text += if self.keys.is_empty() { "keys: {}\n" } else { "keys:\n" };

@@ -13,7 +13,7 @@ fn sample() -> EncryptionKeys {
         (ORDERS.to_owned(), key("shop", vec![destroyed, KeyVersion::new(2, [7; 32])])),
         (DEFAULT.to_owned(), key(EVERY_PROJECT, vec![KeyVersion::new(1, [8; 32])])),
     ];
-    EncryptionKeys { keys: keys.into(), default_key: Some(DEFAULT.into()) }
+    EncryptionKeys { keys: keys.into(), default_key: Some(DEFAULT.into()), allows_plain_text: false }
 }
 
 fn destroyed(file: &EncryptionKeys) -> Vec<KeyId> {

@@ -39,6 +39,8 @@ system_records! {
     ENCRYPTION_NODES = "encryption/nodes/", written_by: "connector::encryption::agreement", backed_up: false;
     /// The key versions that are in use, and the destroyed ones whose messages have left the backlogs.
     ENCRYPTION_VERSIONS = "encryption/versions", written_by: "connector::encryption::agreement", backed_up: false;
+    /// The destroyed key versions and the last default key, which an older file of keys does not have.
+    ENCRYPTION_HISTORY = "encryption/history", written_by: "connector::encryption::history", backed_up: true;
     /// The progress of an unfinished partial restore.
     RESTORES = "restores/", written_by: "connector::resources::checkpoints", backed_up: false;
     /// Followed by a subscription's incarnation. The latest fault of its export.
