@@ -4,6 +4,7 @@ pub(crate) mod archive;
 mod catalog;
 mod export;
 mod item;
+pub(crate) mod key_holders;
 mod needed_keys;
 pub(crate) mod partial;
 mod relocation;

@@ -11,6 +11,7 @@ mod topic;
 mod waits;
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -135,6 +136,14 @@ impl Encryption {
             self.update_view(|view| view.keys = keys);
             self.keys_changed.notify_one();
         }
+    }
+
+    /// The versions that this node has, and that a file leaves out although nobody has destroyed them.
+    pub fn dropped_by(&self, file: &EncryptionKeys) -> BTreeMap<KeyId, KeyLabel> {
+        let listed: BTreeSet<KeyId> = file.keys.values().flat_map(|key| &key.versions).map(|version| version.id).collect();
+        let view = self.view();
+        let dropped = view.keys.held.iter().filter(|(id, _)| !listed.contains(*id) && !view.is_destroyed(id));
+        dropped.map(|(id, version)| (*id, version.label.clone())).collect()
     }
 
     fn view(&self) -> View {

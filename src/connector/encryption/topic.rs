@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{Encryption, KeyState, cipher::Version, keys::View};
 use crate::{
     connector::ConnectorError,
-    model::{Topic, meter::add},
+    model::{Topic, encryption::KeyId, meter::add},
 };
 
 tokio::task_local! {
@@ -157,6 +157,18 @@ impl Encryption {
         }
         history.accepted.clone_from(key);
         Ok(())
+    }
+
+    /// The version that the topic's next publish on this node would use or wait for.
+    pub fn version_for(&self, topic: TopicKey<'_>) -> Option<KeyId> {
+        let view = self.view();
+        let mut candidates = topic.candidates(&view);
+        candidates.retain(|key| view.keys.allows(key, topic.topic.name.project()));
+
+        let shared = candidates.iter().find_map(|key| view.newest_shared(key));
+        let awaited =
+            || candidates.iter().find_map(|key| view.enabled(key).next().cloned()).filter(|_| topic.requires_encryption());
+        shared.or_else(awaited).map(|version| version.label.id)
     }
 
     /// What a publish to the topic would find on this node.
