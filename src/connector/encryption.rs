@@ -20,7 +20,10 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use self::{
     agreement::Progress,
@@ -153,12 +156,19 @@ impl Encryption {
     fn update_view(&self, update: impl FnOnce(&mut View)) {
         self.view.send_modify(|view| {
             update(view);
+            view.differs_since = (!view.differences().is_empty()).then(|| view.differs_since.unwrap_or_else(Instant::now));
             self.is_configured.store(view.keys.has_any() || view.default_key().is_some(), Relaxed);
         });
     }
 
     pub(in crate::connector) fn is_configured(&self) -> bool {
         self.is_configured.load(Relaxed)
+    }
+
+    /// For how long this node's file has differed from another running node's, and how. `None` if it does not.
+    pub fn differences(&self) -> Option<(Duration, Vec<String>)> {
+        let view = self.view();
+        view.differs_since.map(|since| (since.elapsed(), view.differences()))
     }
 
     /// Whether the broker may hold encrypted messages.

@@ -241,6 +241,14 @@ groups:
           summary: "A node lacks the encryption key {{ $labels.key }}"
           description: "Publishes that need the key fail, and its messages wait until their retention ends. landline diagnose names them."
           runbook_url: "docs/operating/runbooks.md#landlineencryptionkeymissing"
+      - alert: LandlineEncryptionKeysDiffer
+        expr: max by (namespace, job) (landline_encryption_keys_differ) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes have different encryption keys"
+          description: "A rotation or an erasure is not in effect until every node has the same file. landline diagnose names the nodes."
+          runbook_url: "docs/operating/runbooks.md#landlineencryptionkeysdiffer"
       - alert: LandlineCertificateExpiresSoon
         expr: min by (namespace, job, instance, listener) (landline_tls_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
         for: 10m

@@ -236,6 +236,7 @@ fn encryption(text: &mut dyn Sink, connector: &Connector) {
     for key in &missing {
         text.sample(families::ENCRYPTION_KEY_MISSING.name, &[("key", key.as_str())], 1.0);
     }
+    one(text, &families::ENCRYPTION_KEYS_DIFFER, &[], f64::from(u8::from(encryption.differences().is_some())));
 
     for (family, counter) in [
         (&families::ENCRYPTION_REJECTED, &encryption.counters.rejected_publishes),

@@ -450,6 +450,12 @@ pub(crate) static ENCRYPTION_KEY_MISSING: Fixed = fixed(
     "key",
     "1 for each encryption key that a topic or a delivery needs and the node cannot use; no sample otherwise",
 );
+pub(crate) static ENCRYPTION_KEYS_DIFFER: Fixed = fixed(
+    "landline_encryption_keys_differ",
+    Kind::Gauge,
+    "",
+    "1 while another running node has other key versions or another default key",
+);
 pub(crate) static ENCRYPTION_REJECTED: Fixed = fixed(
     "landline_encryption_rejected_publishes_total",
     Kind::Counter,
@@ -524,6 +530,7 @@ pub fn markdown() -> String {
         &KEY_EXPIRY,
         &RELOAD_FAILED,
         &ENCRYPTION_KEY_MISSING,
+        &ENCRYPTION_KEYS_DIFFER,
         &ENCRYPTION_REJECTED,
         &ENCRYPTION_DEFERRED,
         &ENCRYPTION_ERASED,

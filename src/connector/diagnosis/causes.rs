@@ -599,6 +599,15 @@ causes! {
             remedy: "Fix the broker or finish the upgrade. Until then, read that node's log and metrics.",
             metric: "None",
         }
+        ENCRYPTION_KEYS_DIFFER {
+            name: "encryption_keys_differ",
+            when: "The running nodes have different encryption keys, so a rotation or an erasure is not in effect. This becomes an \
+                   error after five minutes.",
+            remedy: "Give every node the latest `ENCRYPTION_KEYS_FILE`. If a container mounts only that file, restart it, and \
+                     mount the file's directory instead.",
+            see: "the [runbook](runbooks.md#landlineencryptionkeysdiffer)",
+            metric: "`landline_encryption_keys_differ`",
+        }
         FILE_NOT_RELOADED {
             name: "file_not_reloaded",
             when: "A file that a node reloads is invalid or missing, so the node uses its last valid version.",

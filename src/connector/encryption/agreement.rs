@@ -87,7 +87,7 @@ impl Encryption {
             tokio::select! {
                 is_open = next_change(events) => if !is_open { return },
                 () = self.keys_changed.notified() => {}
-                () = sleep(POLL_INTERVAL), if has_failed || self.is_configured() => {}
+                () = sleep(POLL_INTERVAL), if has_failed || self.is_configured() || self.differences().is_some() => {}
             }
 
             let refreshed = self.refresh(Duration::ZERO).await;

@@ -6,6 +6,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::{
     cipher::{KeyLabel, Version},
@@ -100,6 +101,8 @@ pub(super) struct View {
     pub keys: Arc<Keys>,
     pub agreement: Arc<Agreement>,
     pub history: Arc<History>,
+    /// Since when there have been [`differences`](Self::differences).
+    pub differs_since: Option<Instant>,
 }
 
 impl View {
@@ -150,6 +153,30 @@ impl View {
 
     pub fn has_any_other_default(&self) -> bool {
         self.agreement.nodes.values().any(|node| node.default_key.is_some())
+    }
+
+    /// How this node's file differs from those of the other live nodes.
+    pub fn differences(&self) -> Vec<String> {
+        let nodes = &self.agreement.nodes;
+        let unshared = self.keys.held.iter().filter(|(id, _)| self.nodes_without(**id).next().is_some());
+        let mut lines: Vec<_> = unshared
+            .map(|(id, version)| {
+                format!("its file has {}, with the ID {}, and another node's does not", version.label, hex::encode(id))
+            })
+            .collect();
+
+        let of_others: BTreeSet<&KeyId> = nodes.values().flat_map(|node| &node.held).collect();
+        for id in of_others.into_iter().filter(|id| !self.keys.held.contains_key(*id)) {
+            let verb = if self.keys.destroyed.contains(id) { "has destroyed" } else { "lacks" };
+            lines.push(format!("its file {verb} the version with the ID {}, which another node has", hex::encode(id)));
+        }
+
+        let default_key = &self.keys.file.default_key;
+        if nodes.values().any(|node| node.default_key != *default_key) {
+            lines
+                .push(format!("its default key is {}, unlike that of another node", default_key.as_deref().unwrap_or("not set")));
+        }
+        lines
     }
 
     /// Whether another node has a default key other than this one.

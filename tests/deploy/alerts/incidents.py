@@ -219,6 +219,23 @@ def lost_encryption_key(site: Installation) -> Iterator[None]:
     yield from traffic(site)
 
 
+def missed_rotation(site: Installation) -> Iterator[None]:
+    keys, stale = site.directory / "encryption-keys.yaml", site.directory / "stale-keys.yaml"
+    site.settings["ENCRYPTION_KEYS_FILE"] = str(keys)
+    name = f"projects/{site.name}/locations/global/keyRings/landline/cryptoKeys/default"
+    subprocess.run(site.command("encryption-keys", "create", name, "--default"), capture_output=True, check=True)
+    stale.write_bytes(keys.read_bytes())
+    site.start()
+
+    other = copy.copy(site)
+    other.port, other.admin = free_port(), f"127.0.0.1:{free_port()}"
+    other.settings = site.settings | {"ENCRYPTION_KEYS_FILE": str(stale), "PORT": str(other.port), "ADMIN_ADDRESS": other.admin}
+    other.start()
+    yield
+
+    subprocess.run(site.command("encryption-keys", "rotate", name), capture_output=True, check=True)
+
+
 def unsynced(site: Installation) -> Iterator[None]:
     if site.broker == "redis":
         site.redis.ask("CONFIG", "SET", "appendfsync", "no")
@@ -260,7 +277,7 @@ ON_EVERY_BROKER: dict[Incident, set[str]] = {
 }
 INCIDENTS: dict[str, dict[Incident, set[str]]] = {
     "embedded": {**ON_EVERY_BROKER, bad_disk: {"CorruptData", "SlowSyncs"}, reminders: {"WaitingKeysLimit"}},
-    "redis": {**ON_EVERY_BROKER, replaced_sentinel: {"StaleSentinels"}},
+    "redis": {**ON_EVERY_BROKER, replaced_sentinel: {"StaleSentinels"}, missed_rotation: {"EncryptionKeysDiffer"}},
     "postgres": {**ON_EVERY_BROKER, reminders: {"WaitingKeysLimit"}},
 }
 
@@ -285,6 +302,7 @@ DIAGNOSES: dict[str, tuple[str, int | None]] = {
     "KeyExpiresSoon": ("WARNING key_expiring", 0),
     "FileNotReloaded": ("ERROR file_not_reloaded", 2),
     "EncryptionKeyMissing": ("ERROR encryption_key_missing", 2),
+    "EncryptionKeysDiffer": ("encryption_keys_differ", None),
     "DurabilityAtRisk": ("WARNING durability_at_risk", 0),
     "ShortOfSpace": ("ERROR broker_full", 2),
     "LargestBacklog": ("The largest backlog is in", 2),

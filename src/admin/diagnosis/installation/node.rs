@@ -21,6 +21,8 @@ use crate::{
 };
 
 const EXPIRY_NOTICE: Duration = Duration::from_secs(7 * 86_400);
+/// A changed Secret can take two minutes to reach every pod.
+const KEYS_ROLLOUT: Duration = Duration::from_secs(300);
 const OPEN_FILES_PERCENT: u64 = 80;
 const BACKUP_FAILURE_LASTS: Duration = Duration::from_secs(3600);
 
@@ -73,6 +75,7 @@ fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
     let findings = [
         full,
         finding(causes::ENCRYPTION_KEY_MISSING, State::Error, "A node lacks an encryption key.", missing_keys(connector)),
+        different_keys(connector),
         finding(causes::CORRUPT_DATA, State::Error, "The broker has found corrupt data.", corrupt),
         finding(causes::STALE_SENTINELS, State::Warning, "Unreachable Sentinels count towards the majority.", stale),
         at_risk,
@@ -93,6 +96,12 @@ fn missing_keys(connector: &Connector) -> Vec<String> {
         others => format!("{} and {} need {needed}", resources[0], count(others as u64, "other resource")),
     };
     resources.into_iter().map(describe).collect()
+}
+
+fn different_keys(connector: &Connector) -> Option<NodeFinding> {
+    let (age, evidence) = connector.encryption.differences()?;
+    let severity = if age < KEYS_ROLLOUT { State::Warning } else { State::Error };
+    finding(causes::ENCRYPTION_KEYS_DIFFER, severity, "The nodes have different encryption keys.", evidence)
 }
 
 fn files() -> impl Iterator<Item = NodeFinding> {
