@@ -78,6 +78,8 @@ pub(crate) enum EncryptionKeysError {
     /// The text names the file.
     #[error("{0}")]
     Unreadable(String),
+    #[error("nothing was changed, because no node could read the resulting file, as happens if a key's name is too long: {0}")]
+    WouldBeUnreadable(String),
     #[error(
         "{} is a copy, and the next one would overwrite the change; run this command in the directory of `landline init`, without \
          ENCRYPTION_KEYS_FILE. If that directory is no longer used, remove the file's first line",

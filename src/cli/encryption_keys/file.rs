@@ -52,6 +52,7 @@ impl KeysFile {
 
         if keys != before {
             let text = if is_from_init { init::encryption::text(&keys) } else { keys.render() };
+            EncryptionKeys::parse(&text).map_err(|(_, why)| Error::WouldBeUnreadable(why))?;
             self.replace(&text).map_err(failed)?;
         }
         Ok((keys != before, result))

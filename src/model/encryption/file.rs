@@ -131,10 +131,10 @@ fn read_key(node: &Node, ids: &mut BTreeSet<KeyId>) -> Result<EncryptionKey, Err
     let items = node.get("versions").and_then(Node::items).filter(|items| !items.is_empty());
     let items = items.ok_or_else(|| (node.place, format!("versions: must list at least one version; {RESTORE}")))?;
 
-    let mut versions = Vec::new();
+    let (mut versions, mut numbers) = (Vec::new(), BTreeSet::new());
     for item in items {
         let version = read_version(item)?;
-        if versions.iter().any(|earlier: &KeyVersion| earlier.number == version.number) {
+        if !numbers.insert(version.number) {
             return Err((item.place, format!("version {} is listed twice", version.number)));
         }
         if !ids.insert(version.id) {
