@@ -123,7 +123,7 @@ fn carry_out(verb: &Verb, config: &Config) -> Result<(Conclusion, Vec<String>), 
         }
         Verb::Destroy { name, version, yes: true } => file.change(|keys| destroy(keys, name, *version))?,
         Verb::Rotate { name } => file.change(|keys| rotate(keys, name))?,
-        Verb::Create(arguments) => file.create_or_change(|keys| create(keys, arguments))?,
+        Verb::Create(Create { name, project, default }) => file.create_or_change(|keys| create(keys, name, project, *default))?,
     };
 
     let mut report = vec![line];
@@ -137,6 +137,15 @@ fn carry_out(verb: &Verb, config: &Config) -> Result<(Conclusion, Vec<String>), 
         report.extend(apply);
     }
     Ok((Conclusion::Success, report))
+}
+
+/// Gives an existing file a default key with this name, unless it has one. Returns whether the file has changed.
+pub(super) fn add_default_key(path: &Path, name: &str) -> Result<bool, EncryptionKeysError> {
+    let add = |keys: &mut EncryptionKeys| match keys.default_key {
+        Some(_) => Ok(()),
+        None => create(keys, name, &[], true).map(drop),
+    };
+    KeysFile::new(path)?.change(add).map(|(is_changed, ())| is_changed)
 }
 
 /// Returns the file, and the lines that say how a change reaches the nodes.
@@ -155,26 +164,25 @@ fn locate(config: &Config) -> Result<(PathBuf, Vec<String>), EncryptionKeysError
     Ok((init::encryption::FILE.into(), vec!["Apply the change. The nodes need no restart:".to_owned(), format!("  {command}")]))
 }
 
-fn create(file: &mut EncryptionKeys, arguments: &Create) -> Result<String, EncryptionKeysError> {
-    let name = &arguments.name;
-    let projects = Projects(match &arguments.project[..] {
-        [] if arguments.default => [EVERY_PROJECT.to_owned()].into(),
+fn create(file: &mut EncryptionKeys, name: &str, projects: &[String], is_default: bool) -> Result<String, EncryptionKeysError> {
+    let projects = Projects(match projects {
+        [] if is_default => [EVERY_PROJECT.to_owned()].into(),
         [] => name.split('/').skip(1).take(1).map(str::to_owned).collect(),
         listed => listed.iter().cloned().collect(),
     });
 
     let mut line = match file.keys.get(name) {
-        Some(key) if key.projects != projects => return Err(EncryptionKeysError::OtherProjects(name.clone())),
+        Some(key) if key.projects != projects => return Err(EncryptionKeysError::OtherProjects(name.to_owned())),
         Some(_) => format!("{name} already exists."),
         None => {
             let line = format!("Created {name} for {}.", describe(&projects));
-            file.keys.insert(name.clone(), EncryptionKey { versions: vec![KeyVersion::generate(1)], projects });
+            file.keys.insert(name.to_owned(), EncryptionKey { versions: vec![KeyVersion::generate(1)], projects });
             line
         }
     };
 
-    if arguments.default {
-        file.default_key = Some(name.clone());
+    if is_default {
+        file.default_key = Some(name.to_owned());
         file.allows_plain_text = false;
         line += " It is the default key.";
     }

@@ -86,10 +86,14 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
 
     let directory = Directory::lock(&common.directory)?;
     let setup = Setup::read(&common.directory)?;
-    if given.site.encrypt && !setup.site.encrypt {
+    if given.site.encrypt && (!setup.site.encrypt || encryption::lacks_default_key(&directory)) {
         let adds_database = setup.site.postgres.is_empty() && !given.site.postgres.is_empty();
         let has_other_task = adds_database || !accounts.is_empty() || common.expires_in.is_some() || common.convert;
-        return if has_other_task { Err(InitError::EncryptWithOtherChange) } else { encryption::add(&directory, setup, &given) };
+        return match (has_other_task, setup.site.encrypt) {
+            (true, _) => Err(InitError::EncryptWithOtherChange),
+            (false, true) => encryption::complete(&directory, &setup, &given),
+            (false, false) => encryption::add(&directory, setup, &given),
+        };
     }
     if growth::is_requested(&directory, &setup, &given, !accounts.is_empty()) {
         let has_other_task = !accounts.is_empty() || common.expires_in.is_some() || common.convert;

@@ -30,7 +30,7 @@ pub(super) fn run(directory: &Directory, setup: &Setup) -> Result<Vec<String>, I
     let mut effects = Vec::new();
 
     if directory.has(gitignore::NAME) {
-        edits.push((gitignore::NAME, gitignore::completed(&directory.read(gitignore::NAME)?)));
+        edits.push((gitignore::NAME, gitignore::completed(directory)?));
     } else {
         added.push(gitignore::file());
     }

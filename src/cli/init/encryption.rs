@@ -12,9 +12,12 @@ use super::{
     gitignore, host, kubernetes,
     setup::{Platform, RECORD, Setup},
 };
-use crate::model::{
-    encryption::{EncryptionKey, EncryptionKeys, KeyVersion},
-    projects::{EVERY_PROJECT, Projects},
+use crate::{
+    cli::encryption_keys,
+    model::{
+        encryption::{EncryptionKey, EncryptionKeys, KeyVersion},
+        projects::{EVERY_PROJECT, Projects},
+    },
 };
 
 pub(in crate::cli) const FILE: &str = "encryption-keys.yaml";
@@ -82,16 +85,17 @@ pub(super) fn add(directory: &Directory, mut setup: Setup, given: &Setup) -> Res
     let staged = directory.stage(settings, &with_setting(directory, settings, &setup)?)?;
 
     gitignore::exclude_encryption_keys(directory)?;
-    if directory.has(FILE) {
-        check(directory)?;
+    let outcome = if directory.has(FILE) {
+        add_default_key(directory)?
     } else {
         directory.write_new(&[file()])?;
-    }
+        format!("Wrote {FILE}, with a default key for all topics.")
+    };
     directory.commit(settings, staged)?;
     directory.replace(&setup.record()?)?;
 
     let mut report = vec![
-        format!("Wrote {FILE}, with a default key for all topics."),
+        outcome,
         ADVICE.to_owned(),
         format!("Commit {settings}, {RECORD} and {}.", gitignore::NAME),
         String::new(),
@@ -99,6 +103,32 @@ pub(super) fn add(directory: &Directory, mut setup: Setup, given: &Setup) -> Res
     ];
     report.extend(super::commands(directory.path(), commands));
     Ok(report)
+}
+
+/// Whether the directory has a valid file of keys, with which topics that name no key stay in plain text.
+pub(super) fn lacks_default_key(directory: &Directory) -> bool {
+    EncryptionKeys::read(&directory.join(FILE)).is_ok_and(|keys| keys.default_key.is_none())
+}
+
+/// Adds the default key in a directory that is already set up for encryption. Returns the lines to print.
+pub(super) fn complete(directory: &Directory, setup: &Setup, given: &Setup) -> Result<Vec<String>, InitError> {
+    setup.check_unchanged(given)?;
+    let command = apply_command(directory.path())?;
+
+    let mut report = vec![add_default_key(directory)?, ADVICE.to_owned(), String::new(), "Apply the change:".to_owned()];
+    report.extend(super::commands(directory.path(), vec![command]));
+    Ok(report)
+}
+
+fn add_default_key(directory: &Directory) -> Result<String, InitError> {
+    check(directory)?;
+
+    let path = directory.join(FILE);
+    match encryption_keys::add_default_key(&path, DEFAULT_KEY) {
+        Ok(true) => Ok(format!("Added a default key for all topics to {FILE}.")),
+        Ok(false) => Ok(format!("{FILE} already has a default key for all topics.")),
+        Err(error) => Err(InitError::Invalid(path, error.to_string())),
+    }
 }
 
 /// A truncated or mistyped file must not reach the nodes.

@@ -3,6 +3,7 @@
 use super::{
     InitError,
     directory::{Directory, NewFile},
+    encryption,
 };
 
 pub(super) const NAME: &str = ".gitignore";
@@ -51,10 +52,17 @@ keys.lock
 }
 
 /// The text with the current patterns, also if the earlier ones were edited.
-pub(super) fn completed(text: &str) -> String {
-    let text = text.replace(EXACT_SECRETS, SECRETS);
+pub(super) fn completed(directory: &Directory) -> Result<String, InitError> {
+    let before = directory.read(NAME)?;
+    let text = before.replace(EXACT_SECRETS, SECRETS);
     let is_complete = SECRETS.lines().all(|pattern| text.lines().any(|line| line == pattern));
-    if is_complete { text } else { format!("{}\n\n# Secrets, and their renamed copies.\n{SECRETS}", text.trim_end()) }
+    let text = if is_complete { text } else { format!("{}\n\n# Secrets, and their renamed copies.\n{SECRETS}", text.trim_end()) };
+
+    Ok(if text != before || directory.has(encryption::FILE) { with_encryption_keys(text) } else { text })
+}
+
+fn with_encryption_keys(text: String) -> String {
+    if text.lines().any(|line| line == ENCRYPTION_KEYS) { text } else { format!("{}\n{ENCRYPTION_KEYS}\n", text.trim_end()) }
 }
 
 pub(super) fn exclude_encryption_keys(directory: &Directory) -> Result<(), InitError> {
@@ -63,10 +71,7 @@ pub(super) fn exclude_encryption_keys(directory: &Directory) -> Result<(), InitE
     }
 
     let text = directory.read(NAME)?;
-    if text.lines().any(|line| line == ENCRYPTION_KEYS) {
-        return Ok(());
-    }
-    directory.commit(NAME, directory.stage(NAME, &format!("{}\n{ENCRYPTION_KEYS}\n", text.trim_end()))?)
+    directory.commit(NAME, directory.stage(NAME, &with_encryption_keys(text))?)
 }
 
 /// Widens the patterns of release 0.8.0, unless they were edited. Returns a line for the report if they were found.

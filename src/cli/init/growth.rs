@@ -66,8 +66,7 @@ fn convert(directory: &Directory, setup: &Setup) -> Result<Vec<String>, InitErro
 
     let mut files = database::files_for_existing(directory, setup)?;
     if directory.has(gitignore::NAME) {
-        let ignored = directory.read(gitignore::NAME)?;
-        files.insert(0, NewFile::public(gitignore::NAME, "", gitignore::completed(&ignored)));
+        files.insert(0, NewFile::public(gitignore::NAME, "", gitignore::completed(directory)?));
     } else {
         files.insert(0, gitignore::file());
     }

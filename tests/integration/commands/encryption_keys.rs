@@ -184,6 +184,27 @@ fn init_encrypts_only_on_request_and_a_later_run_gives_the_same_settings() {
 }
 
 #[test]
+fn init_adds_a_default_key_to_a_file_that_has_none() {
+    for (platform, _) in PLATFORMS {
+        let directory = Directory::new();
+        directory.run(&format!("init {platform}"), 0);
+        directory.keys(&format!("create {KEY}"), 0);
+        let named = directory.secrets().remove(0);
+
+        fs::write(directory.path(".gitignore"), "mine").unwrap();
+        directory.run(&format!("init {platform} --convert"), 0);
+        assert!(directory.read(".gitignore").contains("\n*encryption-keys*\n"));
+
+        for _ in ["without the setting", "with the setting"] {
+            assert!(directory.run(&format!("init {platform} --encrypt"), 0).contains("Added a default key"));
+            assert!(directory.keys("list", 0).contains(&format!("{DEFAULT_KEY} for every project, the default key")));
+            assert!(directory.secrets().len() == 2 && directory.secrets().contains(&named));
+            fs::write(directory.path(FILE), directory.read(FILE).replace("default_key:", "#")).unwrap();
+        }
+    }
+}
+
+#[test]
 fn neither_a_clone_nor_an_installed_copy_gets_versions_of_its_own() {
     for (platform, _) in PLATFORMS {
         let (original, installed) = (Directory::new(), Directory::new());
