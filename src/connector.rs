@@ -138,7 +138,13 @@ impl Connector {
         let encryption = Encryption::open(&broker, &supervisor, parts.encryption_keys.clone(), options.emulator).await?;
         let observer = Arc::new(Observer::new(broker.clone(), options.clone(), pools.clone()));
         observer.taps.decrypt_with(encryption.clone());
-        let peers = Arc::new(Peers::new(broker.clone(), options.clone(), observer.clone(), supervisor.membership.clone()));
+        let peers = Arc::new(Peers::new(
+            broker.clone(),
+            options.clone(),
+            encryption.clone(),
+            observer.clone(),
+            supervisor.membership.clone(),
+        ));
         let transforms = Arc::new(Transforms::new(broker.clone(), options.clone(), pools.clone()));
         let resources = Arc::new(Resources::new(
             broker.clone(),

@@ -6,6 +6,7 @@
 mod access;
 mod activity;
 mod backup;
+mod encryption;
 mod history;
 mod message;
 pub(crate) mod responses;
@@ -63,6 +64,9 @@ fn declared() -> Routes {
         .route("/sessions/{id}", Admins, delete(sessions::end))
         .route("/backup", Admins, get(backup::download))
         .route("/restore", Admins, post(restore::step))
+        .route("/encryption/nodes", Admins, get(encryption::nodes))
+        .route("/encryption/holders", Admins, get(encryption::holders))
+        .route("/encryption/audit-log", Admins, post(encryption::reencrypt_audit_log))
         .route("/undo", Filtered, get(undo::list).post(undo::submit))
         .route("/nodes", Admins, get(survey::nodes))
         .route("/diagnosis", Filtered, get(survey::diagnosis))

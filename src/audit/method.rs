@@ -56,6 +56,7 @@ pub const END_SESSION: &str = "landline.EndSession";
 pub const ERASE_MESSAGES: &str = "landline.EraseMessages";
 pub const OMIT_DENIALS: &str = "landline.OmitDenials";
 pub const REDRIVE: &str = "landline.Redrive";
+pub const REENCRYPT_AUDIT_LOG: &str = "landline.ReencryptAuditLog";
 pub const RELOAD_KEYS: &str = "landline.ReloadKeys";
 pub const RELOAD_POLICY: &str = "landline.ReloadPolicy";
 pub const RESTORE: &str = "landline.Restore";

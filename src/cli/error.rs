@@ -70,7 +70,7 @@ pub(crate) enum CommandError {
     #[error(transparent)]
     Cutover(Box<mirror::error::Error>),
     #[error("encryption-keys: {0}")]
-    EncryptionKeys(#[source] EncryptionKeysError),
+    EncryptionKeys(#[from] EncryptionKeysError),
     #[error("import: {0}")]
     Import(#[from] ImportError),
     #[error("init: {0}")]

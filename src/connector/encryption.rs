@@ -5,6 +5,7 @@
 
 mod agreement;
 mod cipher;
+mod current;
 mod history;
 mod keys;
 mod topic;
@@ -36,6 +37,7 @@ pub(in crate::connector) use self::{
 };
 pub(crate) use self::{
     cipher::{KeyLabel, key_id_of, key_of},
+    current::CurrentVersion,
     topic::{KeyHistory, TopicKey, accepting_unknown_keys},
 };
 use super::{ConnectorError, cluster::membership::Membership, supervisor::Supervisor};

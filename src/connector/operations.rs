@@ -3,6 +3,7 @@
 pub(crate) mod backlog;
 pub(crate) mod counters;
 pub(crate) mod decode;
+pub(crate) mod destruction;
 pub(crate) mod finality;
 pub(crate) mod key_ledger;
 mod newest;

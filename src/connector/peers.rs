@@ -25,6 +25,7 @@ use super::{
         membership::Membership,
         records::{self, ABSENT, PEER_NODES, PEER_QUERIES, PEER_REPLIES, delete, write},
     },
+    encryption::Encryption,
     key_uses::KeyUses,
     observer::{Observer, taps::TapRequest, uses::UseReport},
     supervisor::Supervisor,
@@ -53,6 +54,8 @@ pub(in crate::connector) enum Query {
     Tap(Box<TapRequest>),
     /// The node's version and a short report of every subscription.
     Survey,
+    /// The node's instance ID, and the key versions that encrypt its new messages.
+    CurrentVersions,
     /// For each entry, the sessions of those streams that are open on the node.
     OpenStreams(Vec<Streams>),
     /// By `project/id`.
@@ -183,6 +186,7 @@ async fn serve(peers: Weak<Peers>, mut events: Receiver<Event>) {
 pub(crate) struct Peers {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
+    encryption: Arc<Encryption>,
     pub(in crate::connector) observer: Arc<Observer>,
     pub(in crate::connector) membership: Arc<Membership>,
     /// Marks the queries of this node, so that it does not reply to them.
@@ -198,12 +202,14 @@ impl Peers {
     pub fn new(
         broker: Arc<dyn Engine>,
         options: Arc<ConnectorConfig>,
+        encryption: Arc<Encryption>,
         observer: Arc<Observer>,
         membership: Arc<Membership>,
     ) -> Self {
         Self {
             broker,
             options,
+            encryption,
             observer,
             membership,
             caller: rand::random(),
@@ -274,6 +280,11 @@ impl Peers {
         Ok((self.ask(query, others, OnTimeout::Keep).await, live, vanished_ms))
     }
 
+    /// The IDs of the other nodes that have not stopped cleanly, including failed ones that no diagnosis has reported yet.
+    pub(in crate::connector) async fn registered(&self) -> Result<BTreeSet<String>, EngineError> {
+        Ok(self.others().await?.iter().map(|node| String::from_utf8_lossy(&node.body).into_owned()).collect())
+    }
+
     /// The registrations of the other nodes.
     async fn others(&self) -> Result<Vec<Record>, EngineError> {
         if !self.broker.capabilities().multiple_nodes {
@@ -333,6 +344,9 @@ impl Peers {
                 Some(redis) => encode(&(timeout(query.timeout() / 2, redis.reaches_all_shards()).await == Ok(true))),
                 None => encode(&true),
             },
+            Query::CurrentVersions => {
+                encode(&self.encryption.current_versions().await.ok().map(|versions| (&self.membership.instance.0, versions)))
+            }
             Query::Survey => encode(&self.observer.node_report()),
             Query::Findings => encode(&self.checks.get().map(|checks| checks())),
             Query::Uses(incarnations) => {

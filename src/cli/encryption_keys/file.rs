@@ -29,6 +29,10 @@ impl KeysFile {
         EncryptionKeys::read(&self.path).map_err(Error::Unreadable)
     }
 
+    pub fn exists(&self) -> Result<bool, Error> {
+        self.path.try_exists().map_err(|error| Error::File(self.path.clone(), error))
+    }
+
     /// Returns whether the file has changed, and the result of `edit`.
     pub fn change<T>(&self, edit: impl FnOnce(&mut EncryptionKeys) -> Result<T, Error>) -> Result<(bool, T), Error> {
         // Read first, so that a mistyped path leaves no lock file.
@@ -40,7 +44,7 @@ impl KeysFile {
         let failed = |error| Error::File(self.path.clone(), error);
         let _lock = self.lock().map_err(failed)?;
 
-        let exists = self.path.try_exists().map_err(failed)?;
+        let exists = self.exists()?;
         let is_from_init = exists && text_file::read(&self.path).map_err(failed)?.contains(ORIGIN);
         if is_from_init && !init::is_directory(self.directory()) {
             return Err(Error::Copy(self.path.clone()));

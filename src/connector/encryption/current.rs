@@ -1,0 +1,25 @@
+//! The versions that encrypt a node's new messages, for the commands that change the file of keys.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Encryption;
+use crate::connector::ConnectorError;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CurrentVersion {
+    pub key: String,
+    pub version: u32,
+    /// In hexadecimal.
+    pub id: String,
+}
+
+impl Encryption {
+    /// Leaves out the keys that the node cannot encrypt with.
+    pub(in crate::connector) async fn current_versions(&self) -> Result<Vec<CurrentVersion>, ConnectorError> {
+        let view = self.refresh(Duration::ZERO).await?;
+        let labels = view.keys.file.keys.keys().filter_map(|name| view.newest_shared(name)).map(|version| version.label.clone());
+        Ok(labels.map(|label| CurrentVersion { key: label.name, version: label.version, id: hex::encode(label.id) }).collect())
+    }
+}
