@@ -69,7 +69,8 @@ impl Operations {
 
     async fn reencrypt(&self, name: &SubscriptionName, id: KeyId) -> Result<u64, ConnectorError> {
         let entry = self.resources.subscription(name).await?;
-        let kept_since_ms = self.broker.now_ms().saturating_sub(entry.subscription.message_retention_ms);
+        let of_topic_ms = self.resources.topic(&entry.subscription.topic).await?.topic.message_retention_ms.unwrap_or(0);
+        let kept_since_ms = self.broker.now_ms().saturating_sub(entry.subscription.message_retention_ms.max(of_topic_ms));
         let mark = hex::encode(id);
 
         let (mut copied, mut next) = (0, Some(0));

@@ -4,13 +4,14 @@ Each incident is a generator. It prepares its node up to the first `yield`, and 
 scraped that node.
 """
 
+import copy
 import os
 import subprocess
 import time
 from collections.abc import Callable, Iterator
 
 from installation import Installation
-from support import RedisProcess, wait_until
+from support import RedisProcess, free_port, wait_until
 
 Incident = Callable[[Installation], Iterator[None]]
 

@@ -10,7 +10,7 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::fixture::node::binary;
+use crate::fixture::{node::binary, ports};
 
 const KEY: &str = "projects/shop/locations/eu/keyRings/ring/cryptoKeys/orders";
 const DEFAULT_KEY: &str = "projects/landline/locations/global/keyRings/landline/cryptoKeys/default";
@@ -76,11 +76,13 @@ fn a_key_is_created_once_and_only_its_owner_can_read_it() {
     let listed = directory.keys("list", 0);
 
     assert!(created.contains("Back up") && listed.starts_with(&format!("{KEY} for billing, shop\n  version 1 ")), "{listed}");
+    assert!(created.contains("is a new file") && !directory.keys(&format!("create {KEY}3"), 0).contains("new file"));
     assert!(!(created + &listed).contains(&directory.secrets()[0]));
     assert_eq!(directory.mode(), 0o600);
 
     directory.changes_nothing(&format!("create {KEY} --project billing,shop"), 0, "already exists");
     directory.changes_nothing(&format!("create {KEY}"), 1, "exists for other projects");
+    directory.changes_nothing(&format!("create {KEY:k<1100}"), 1, "name is too long");
     directory.changes_nothing("create orders", 2, "projects/*/locations/*/keyRings/*/cryptoKeys/*");
     directory.changes_nothing(&format!("rotate {KEY}2"), 1, "has no key");
 }
@@ -101,22 +103,27 @@ fn simultaneous_rotations_lose_no_version() {
 }
 
 #[test]
-fn the_preview_of_destroying_a_default_key_names_the_audit_records() {
+fn the_preview_without_a_node_names_the_audit_records() {
     let directory = Directory::new();
     directory.keys(&format!("create {KEY} --default"), 0);
     directory.keys(&format!("rotate {KEY}"), 0);
 
-    directory.changes_nothing(&format!("destroy {KEY} --version 1"), 2, "the records in AUDIT_TOPIC");
+    directory.changes_nothing(&format!("destroy {KEY} --version 1 --offline"), 2, "the records in AUDIT_TOPIC");
 }
 
 #[test]
 fn a_version_is_destroyed_only_after_a_rotation_and_with_confirmation() {
     let directory = Directory::with_key();
-    let destroy = format!("destroy {KEY} --version 1");
+    let destroy = format!("destroy {KEY} --version 1 --offline");
     directory.changes_nothing(&format!("{destroy} --yes"), 1, "rotate the key first");
 
     directory.keys(&format!("rotate {KEY}"), 0);
     directory.changes_nothing(&destroy, 2, "add --yes");
+    directory.changes_nothing(
+        &format!("destroy {KEY} --version 1 --yes --admin 127.0.0.1:{}", ports::reserve()),
+        1,
+        "add --offline",
+    );
     directory.changes_nothing(&format!("destroy {KEY} --version 3 --yes"), 1, "has no version 3");
 
     // Neither the target of a link nor the remains of an interrupted run may keep the secret.

@@ -1,6 +1,7 @@
 //! A topic's key encrypts its messages wherever they are stored, and every reader gets them back.
 
 mod keys;
+mod rotation;
 mod site;
 
 use std::{fs, process::Stdio};
@@ -19,8 +20,7 @@ use crate::{
         encryption::{KEY, Keys},
         eventually,
         message::{Build, message, texts},
-        node::{Node, NodeSpec, binary},
-        ports, rest,
+        rest,
         sink::Sink,
         timestamp,
         wait::SOON,
@@ -173,13 +173,13 @@ async fn dead_letters_and_redriven_messages_stay_encrypted(backend: Backend) {
 }
 
 async fn an_undo_and_a_restore_keep_the_ciphertext(backend: Backend) {
-    let site = Site::start(backend, &Keys::one(), &[("UNDO_WINDOW", "10m")]).await;
+    let mut site = Site::start(backend, &Keys::one(), &[("UNDO_WINDOW", "10m")]).await;
     let api = site.fixture.api().await;
     let topic = create_topic(&api, "cards", KEY).await;
     let subscription = api.create_subscription("billing", &topic).await;
     api.publish_texts(&topic, &[SECRET]).await;
 
-    site.load(&Keys::default()).await;
+    let api = site.restart(&Keys::default(), &api).await;
     site.back_up("cards.backup");
     api.delete_subscription(&subscription).await;
     api.delete_topic(&topic).await;
@@ -197,17 +197,7 @@ async fn an_undo_and_a_restore_keep_the_ciphertext(backend: Backend) {
     }
     assert!(!site.stores(SECRET));
 
-    let settings = [
-        ("BROKER_URL", format!("embedded:{}", site.path("restored").display())),
-        ("ENCRYPTION_KEYS_FILE", site.key_file(0).display().to_string()),
-        ("PORT", ports::reserve().to_string()),
-        ("ADMIN_ADDRESS", String::new()),
-    ];
-    let env = settings.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)).to_vec();
-    let restore = std::process::Command::new(binary()).arg("restore").arg(site.path("cards.backup")).envs(env.clone()).output();
-    assert!(restore.as_ref().unwrap().status.success(), "{restore:?}");
-
-    let node = Node::start(NodeSpec { wrapper: Vec::new(), env, log: site.path("restored.log") }).unwrap();
+    let node = site.restore("cards.backup", &Keys::one());
     let restored = Api::connect(&[node.address], api.project.clone(), Transport::Grpc).await;
     assert_eq!(restored.take(&subscription).await.text(), SECRET);
 }
@@ -262,12 +252,13 @@ async fn a_failing_export_quotes_no_data(backend: Backend) {
 }
 
 async fn a_stream_entry_waits_for_its_key(backend: Backend) {
-    let site = Site::start(backend, &Keys::one(), &[("REDIS_STREAMS", "true")]).await;
-    let (api, redis) = (site.fixture.api().await, site.fixture.redis.as_ref().unwrap());
+    let mut site = Site::start(backend, &Keys::one(), &[("REDIS_STREAMS", "true")]).await;
+    let api = site.fixture.api().await;
     let topic = put(&api, &api.topic("cards"), json!({"kmsKeyName": KEY, "labels": {"redis-stream": "true"}})).await;
     let subscription = api.create_subscription("billing", &topic).await;
     put(&api, &api.subscription("outbound"), json!({"topic": topic, "labels": {"redis-stream": "true"}})).await;
-    site.load(&Keys::default()).await;
+    let api = site.restart(&Keys::default(), &api).await;
+    let redis = site.fixture.redis.as_ref().unwrap();
 
     redis.command(&["XADD", &format!("gcp.in.{}/cards", api.project), "*", "data", SECRET]).unwrap();
     eventually("a failed publish", SOON, async || site.logs().contains("is not available to the project")).await;
@@ -279,11 +270,11 @@ async fn a_stream_entry_waits_for_its_key(backend: Backend) {
 }
 
 async fn an_outbox_row_waits_for_its_key(backend: Backend) {
-    let site = Site::start(backend, &Keys::one(), &[]).await;
+    let mut site = Site::start(backend, &Keys::one(), &[]).await;
     let api = site.fixture.api().await;
     let topic = create_topic(&api, "cards", KEY).await;
     let subscription = api.create_subscription("billing", &topic).await;
-    site.load(&Keys::default()).await;
+    let api = site.restart(&Keys::default(), &api).await;
 
     site.fixture.postgres.as_ref().unwrap().sql(&format!("SELECT landline.publish('{topic}', '{SECRET}')"));
     eventually("a failed publish", SOON, async || site.logs().contains("is not available to the project")).await;

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     fixture::{
-        Api, Backend,
+        Api, Backend, Transport,
         api::publish_request,
         encryption::{FOREIGN_KEY, KEY, Keys, OTHER_KEY},
         eventually, mask,
@@ -74,8 +74,8 @@ async fn only_a_preload_may_name_a_key_that_its_project_lacks(backend: Backend) 
 }
 
 async fn a_missing_key_stops_publishes_and_uses_no_attempt(backend: Backend) {
-    let site = Site::start(backend, &Keys::one(), &[]).await;
-    let [api, rest] = site.fixture.apis().await;
+    let mut site = Site::start(backend, &Keys::one(), &[]).await;
+    let api = site.fixture.api().await;
     let (plain, unaffected) = api.pair().await;
     let topic = create_topic(&api, "cards", KEY).await;
     let subscription = api.create_subscription_with("cards", &topic, |s| s.dead_letter_policy = dead_letters_to(&plain)).await;
@@ -86,7 +86,8 @@ async fn a_missing_key_stops_publishes_and_uses_no_attempt(backend: Backend) {
     eventually("the warning", SOON, async || site.log(0).contains("keeping the previous keys")).await;
     site.fixture.api_of_node(0, &api).await.publish_texts(&topic, &["second"]).await;
 
-    site.load(&Keys::default()).await;
+    let api = site.restart(&Keys::default(), &api).await;
+    let rest = site.connect(&api, Transport::Rest).await;
     for api in [&api, &api, &rest, &rest] {
         assert_rejected(api, &topic).await;
         assert!(api.pull_now(&subscription, 10).await.is_empty());
@@ -106,7 +107,7 @@ async fn a_missing_key_stops_publishes_and_uses_no_attempt(backend: Backend) {
 
 async fn a_missing_key_holds_back_only_its_own_ordering_keys(backend: Backend) {
     let both = Keys::one().with(OTHER_KEY, 1, &[]);
-    let site = Site::start(backend, &both, &[]).await;
+    let mut site = Site::start(backend, &both, &[]).await;
     let api = site.fixture.api().await;
     let topic = create_topic(&api, "cards", OTHER_KEY).await;
     let ordered = |s: &mut Subscription| s.enable_message_ordering = true;
@@ -115,7 +116,7 @@ async fn a_missing_key_holds_back_only_its_own_ordering_keys(backend: Backend) {
 
     api.publish(&topic, (0..50).map(|number| message(number.to_string()).key("blocked"))).await;
     api.ok(set_key(&topic, KEY)).await;
-    site.load(&Keys::one()).await;
+    let api = site.restart(&Keys::one(), &api).await;
     let mut stream = api.stream(&subscription).await;
     api.publish(&topic, [message("50").key("blocked")]).await;
     api.publish(&topic, [message("free").key("free")]).await;
@@ -137,7 +138,7 @@ async fn a_missing_key_holds_back_only_its_own_ordering_keys(backend: Backend) {
 }
 
 async fn destroying_a_version_erases_only_its_messages(backend: Backend) {
-    let site = Site::start(backend, &Keys::one().with(OTHER_KEY, 1, &[]), &[]).await;
+    let mut site = Site::start(backend, &Keys::one().with(OTHER_KEY, 1, &[]), &[]).await;
     let api = site.fixture.api().await;
     let topic = create_topic(&api, "cards", KEY).await;
     let subscription = api.create_subscription("billing", &topic).await;
@@ -148,7 +149,7 @@ async fn destroying_a_version_erases_only_its_messages(backend: Backend) {
 
     // The other key is merely missing, and no consumer is needed.
     let destroyed = Keys::default().with(KEY, 2, &[1]);
-    site.load(&destroyed).await;
+    let api = site.restart(&destroyed, &api).await;
     let is_audited = |subscription: &str| {
         let is_record =
             |line: &str| ["landline.EraseMessages", subscription, "3 messages"].iter().all(|part| line.contains(part));
@@ -167,7 +168,7 @@ async fn destroying_a_version_erases_only_its_messages(backend: Backend) {
 }
 
 async fn an_older_file_does_not_encrypt_with_a_destroyed_version(backend: Backend) {
-    let site = Site::start(backend, &Keys::one(), &[]).await;
+    let mut site = Site::start(backend, &Keys::one(), &[]).await;
     let api = site.fixture.api().await;
     let topic = create_topic(&api, "cards", KEY).await;
     let subscription = api.create_subscription("billing", &topic).await;
@@ -177,8 +178,11 @@ async fn an_older_file_does_not_encrypt_with_a_destroyed_version(backend: Backen
     site.load(&latest).await;
     eventually("the audit record", SOON, async || site.logs().contains("landline.EraseMessages")).await;
 
-    site.load(&Keys::one()).await;
-    eventually("a rejection", SOON, async || api.call(publish_request(&topic, [message("erased")])).await.is_err()).await;
+    site.back_up("after.backup");
+    let restored = site.restore("after.backup", &Keys::one());
+    assert_rejected(&Api::connect(&[restored.address], api.project.clone(), Transport::Grpc).await, &topic).await;
+
+    let api = site.restart(&Keys::one(), &api).await;
     assert_rejected(&api, &topic).await;
 
     site.load(&latest).await;
@@ -187,12 +191,12 @@ async fn an_older_file_does_not_encrypt_with_a_destroyed_version(backend: Backen
 }
 
 async fn the_audit_log_does_not_skip_records_that_lack_their_key(backend: Backend) {
-    let site = Site::start(backend, &Keys::one().by_default(KEY), &[("AUDIT_TOPIC", "projects/ops/topics/audit")]).await;
+    let mut site = Site::start(backend, &Keys::one().by_default(KEY), &[("AUDIT_TOPIC", "projects/ops/topics/audit")]).await;
     let api = site.fixture.api().await;
     let earlier = create_topic(&api, "earlier", "").await;
     eventually("the earlier record", SOON, async || site.run("audit").contains(&earlier)).await;
 
-    site.load(&Keys::default().with(OTHER_KEY, 1, &[]).by_default(OTHER_KEY)).await;
+    let api = site.restart(&Keys::default().with(OTHER_KEY, 1, &[]).by_default(OTHER_KEY), &api).await;
     let later = create_topic(&api, "later", "").await;
     let audit = || site.command("audit").output().unwrap();
     eventually("the later record", SOON, async || String::from_utf8_lossy(&audit().stdout).contains(&later)).await;
@@ -236,7 +240,7 @@ async fn a_topic_never_returns_to_plain_text(backend: Backend) {
 }
 
 async fn a_version_is_used_once_every_node_has_it(backend: Backend) {
-    let site = Site::start(backend, &Keys::default(), &[]).await;
+    let mut site = Site::start(backend, &Keys::default(), &[]).await;
     let api = site.fixture.api().await;
     let [first, second] = [site.fixture.api_of_node(0, &api).await, site.fixture.api_of_node(1, &api).await];
 
@@ -262,7 +266,8 @@ async fn a_version_is_used_once_every_node_has_it(backend: Backend) {
     publish_soon(&first, &topic, "rotated").await;
 
     // A version stays in use if a node loses it.
-    site.load_on(1, &Keys::default()).await;
+    site.restart_on(1, &Keys::default()).await;
+    let second = site.fixture.api_of_node(1, &api).await;
     first.publish_texts(&topic, &["rotated"]).await;
     assert!(second.pull_now(&subscription, 10).await.is_empty());
     assert_eq!(texts(&first.pull(&subscription, 2).await), ["rotated", "rotated"]);

@@ -12,7 +12,14 @@ use landline::api::proto::pubsub::Topic;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::fixture::{Api, Backend, Fixture, OWN_ADDRESS, encryption::Keys, eventually, node::binary, wait::SOON};
+use crate::fixture::{
+    Api, Backend, Fixture, OWN_ADDRESS, Transport,
+    encryption::Keys,
+    eventually,
+    node::{Node, NodeSpec, binary},
+    ports,
+    wait::SOON,
+};
 
 const LOADED: &str = "loaded the encryption keys";
 
@@ -79,6 +86,55 @@ impl Site {
 
     pub async fn load(&self, keys: &Keys) {
         futures::future::join_all((0..self.fixture.nodes.len()).map(|node| self.load_on(node, keys))).await;
+    }
+
+    /// A running node rejects a file that drops a version in use, but a starting node accepts it.
+    pub async fn restart_on(&mut self, node: usize, keys: &Keys) {
+        let process = &mut self.fixture.nodes[node];
+        process.terminate();
+        process.wait(SOON).expect("the node stops");
+
+        let before = self.log(node).matches(LOADED).count();
+        keys.write(&self.key_file(node));
+        self.fixture.nodes[node].restart();
+        eventually("the first reload", SOON, async || self.log(node).matches(LOADED).count() > before).await;
+    }
+
+    /// Returns a new client in the project of `api`.
+    pub async fn restart(&mut self, keys: &Keys, api: &Api) -> Api {
+        for node in 0..self.fixture.nodes.len() {
+            self.restart_on(node, keys).await;
+        }
+        self.connect(api, Transport::Grpc).await
+    }
+
+    pub async fn connect(&self, like: &Api, transport: Transport) -> Api {
+        let addresses: Vec<_> = self.fixture.nodes.iter().map(|node| node.address).collect();
+        let mut api = Api::connect(&addresses, like.project.clone(), transport).await;
+        api.ack_deadline_seconds = like.ack_deadline_seconds;
+        api
+    }
+
+    /// Starts a node with these keys on a restored copy of an archive.
+    pub fn restore(&self, archive: &str, keys: &Keys) -> Node {
+        keys.write(&self.path("restored-keys.json"));
+        let settings = [
+            ("BROKER_URL", format!("embedded:{}", self.path("restored").display())),
+            ("ENCRYPTION_KEYS_FILE", self.path("restored-keys.json").display().to_string()),
+            ("PORT", ports::reserve().to_string()),
+            ("ADMIN_ADDRESS", String::new()),
+        ];
+        let env = settings.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)).to_vec();
+
+        let restore = Command::new(binary()).arg("restore").arg(self.path(archive)).envs(env.clone()).output().unwrap();
+        assert!(restore.status.success(), "{restore:?}");
+        Node::start(NodeSpec { wrapper: Vec::new(), env, log: self.path("restored.log") }).unwrap()
+    }
+
+    /// The exit code of a command, and both of its outputs.
+    pub fn outcome(&self, line: &str) -> (i32, String) {
+        let output = self.command(line).output().unwrap();
+        (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     }
 
     /// A command for the first node's admin endpoint.
