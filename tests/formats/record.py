@@ -357,7 +357,8 @@ def record_encrypted(binary: str, node: Recorder, work: Path) -> None:
     for received in node.pull("witness", 4):
         node.expected["messages"][received["message"]["attributes"]["text"]] = received["message"]
     node.call("DELETE", "subscriptions/witness")
-    change_key("destroy", "--version=1", "--yes")
+    help_text = subprocess.run([binary, "encryption-keys", "destroy", "--help"], capture_output=True, text=True, check=True)
+    change_key("destroy", "--version=1", "--yes", *["--offline"] * ("--offline" in help_text.stdout))
 
 
 def record_sealed(binary: str, work: Path) -> None:

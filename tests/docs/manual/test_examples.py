@@ -189,7 +189,8 @@ class Examples(unittest.TestCase):
         # Until the node has reloaded the file, it still delivers the message.
         unreadable = "while landline peek shop/billing | grep -q card-4111; do sleep 0.2; done"
         pull = f"until {erased}; do landline subscriptions pull shop/billing --return-immediately; sleep 0.2; done"
-        output = self.shell(*code_blocks(page, "sh"), destroy, unreadable, pull, "landline wait shop/billing")
+        rotated = "until (landline encryption-keys destroy $KEY --version 1 || true) | grep 'with version 2'; do sleep 0.2; done"
+        output = self.shell(*code_blocks(page, "sh"), rotated, destroy, unreadable, pull, "landline wait shop/billing")
 
         self.assertEqual(output.count("card-4111"), 1, output)
         self.assertRegex(output, r"(?s)data: card-4111.*version 2 +\w{16} +enabled.*Destroyed version 1")
