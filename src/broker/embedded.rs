@@ -433,6 +433,10 @@ impl Engine for Embedded {
         Ok(room.finish(dead.collect()))
     }
 
+    async fn list_dead_letters(&self, queue: &QueueRef, max: usize) -> Result<Vec<u64>, EngineError> {
+        self.shared.inspect(queue, |_, q| q.list_dead(max)).await
+    }
+
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         let sequences: Vec<u64> = tokens.iter().map(|token| token.sequence).collect();
         let ((), position) = self.shared.on_queue(queue, Need::Settle(&sequences), |q, log, now_ms, fx| {

@@ -186,6 +186,9 @@ pub(crate) trait Engine: Send + Sync + 'static {
         room: Room,
     ) -> Result<Fetched<Vec<DeadLetter>>, EngineError>;
 
+    /// The sequences of up to `max` dead letters, held or not, in any order.
+    async fn list_dead_letters(&self, queue: &QueueRef, max: usize) -> Result<Vec<u64>, EngineError>;
+
     /// Settles dead letters: forwarded ones are removed, the others go back into the queue for another delivery.
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError>;
 

@@ -350,6 +350,10 @@ impl Engine for Postgres {
         Ok(room.finish(messages.into_iter().map(letter).collect()))
     }
 
+    async fn list_dead_letters(&self, queue: &QueueRef, max: usize) -> Result<Vec<u64>, EngineError> {
+        self.inspect(queue, |reply| Call::ListDead(max, reply)).await
+    }
+
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.settle(queue, Settlement::Dead { tokens: tokens.to_vec(), forwarded }, Urgency::Now).await.map(drop)
     }

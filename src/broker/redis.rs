@@ -305,6 +305,10 @@ impl Engine for Redis {
         Ok(room.finish(letters))
     }
 
+    async fn list_dead_letters(&self, queue: &QueueRef, max: usize) -> Result<Vec<u64>, EngineError> {
+        self.node.leasing.list_dead_letters(queue, max).await
+    }
+
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.node.leasing.settle_dead_letters(queue, tokens, forwarded).await
     }

@@ -216,7 +216,9 @@ pub async fn the_last_attempt_makes_a_dead_letter(rigs: Rigs) {
     let dead = rig.broker.dead_letters(&queue, 10, hold).await.unwrap();
     assert_eq!((dead.len(), dead[0].attempts), (1, 2));
     assert!(rig.broker.dead_letters(&queue, 10, hold).await.unwrap().is_empty());
+    assert_eq!(rig.broker.list_dead_letters(&queue, 10).await.unwrap(), [dead[0].token.sequence]);
     rig.broker.settle_dead_letters(&queue, &[dead[0].token], false).await.unwrap();
+    assert!(rig.broker.list_dead_letters(&queue, 10).await.unwrap().is_empty());
     let third = rig.pull(&queue, 1).await;
     assert_eq!(third[0].delivery_attempt, 3);
     rig.modify(&queue, &third, 0).await;

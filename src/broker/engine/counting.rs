@@ -191,6 +191,10 @@ impl Engine for Counting {
         self.inner.take_dead_letters(queue, max, hold, room).await
     }
 
+    async fn list_dead_letters(&self, queue: &QueueRef, max: usize) -> Result<Vec<u64>, EngineError> {
+        self.inner.list_dead_letters(queue, max).await
+    }
+
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.inner.settle_dead_letters(queue, tokens, forwarded).await
     }

@@ -4,6 +4,10 @@ use super::{Dead, Effects, Location, Queue, Removed, topic_log::TopicLog};
 use crate::broker::LeaseToken;
 
 impl Queue {
+    pub fn list_dead(&self, max: usize) -> Vec<u64> {
+        self.dead.keys().copied().take(max).collect()
+    }
+
     /// Takes up to `max` dead letters that nobody holds, until they have `max_bytes`.
     pub fn take_dead(
         &mut self,

@@ -2,6 +2,7 @@
 //! of them for a while.
 
 use std::{
+    collections::HashSet,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -58,6 +59,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(HOLD.as_secs() + 5);
 /// On a full broker, a seek waits this long for another forwarder, whose batch may still fit into the reserve.
 const FLUSH_STALL: Duration = Duration::from_secs(2);
 const FLUSH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
+/// The dead letters that a seek reads in one call. While there are more, it forwards without knowing which came first.
+const FLUSH_LISTED: usize = 10_000;
 
 /// The result of forwarding one batch.
 enum Forwarded {
@@ -155,11 +158,12 @@ impl Role for Forwarder {
 }
 
 impl Delivery {
-    /// Forwards the pending dead letters before a seek, which would treat them as backlog.
+    /// Forwards the pending dead letters before a seek, which would treat them as backlog. It does not wait for the messages that
+    /// fail meanwhile, because a purge removes all that is published until it has finished.
     pub(in crate::connector) async fn flush_dead_letters(&self, entry: &SubscriptionEntry) -> Result<(), ConnectorError> {
         let name = &entry.subscription.name;
         let Some(topic) = dead_letter_topic(entry) else { return Ok(()) };
-        let mut stats = self.resources.backlog(name).await?;
+        let stats = self.resources.backlog(name).await?;
         if stats.dead_letters == 0 {
             return Ok(());
         }
@@ -173,21 +177,33 @@ impl Delivery {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let mut backoff = FLUSH_BACKOFF;
         let mut progressed_at = Instant::now();
-        // Until then, a batch can consist of later failures while a failed node holds the pending letters. Afterwards each batch
-        // counts for one, so that consumers that keep failing cannot delay the seek indefinitely.
-        let holds_end_ms = self.broker.now_ms() + HOLD.as_millis() as u64;
-        let mut pending = stats.dead_letters;
-        while pending > 0 {
+        let mut awaited: Option<HashSet<u64>> = None;
+        let mut before = u64::MAX;
+        loop {
+            let mut listed = match self.broker.list_dead_letters(&entry.queue, FLUSH_LISTED).await {
+                Err(EngineError::Gone) => return Err(ConnectorError::not_found(name)),
+                listed => listed?,
+            };
+            if listed.len() < FLUSH_LISTED {
+                listed.retain(|sequence| awaited.as_ref().is_none_or(|awaited| awaited.contains(sequence)));
+                awaited = Some(listed.iter().copied().collect());
+            }
+
+            let pending = listed.len() as u64;
+            if pending == 0 {
+                return Ok(());
+            }
+            if pending < std::mem::replace(&mut before, pending) {
+                progressed_at = Instant::now();
+            }
             if Instant::now() >= deadline {
                 return Err(ConnectorError::Unavailable(format!(
                     "{pending} dead letters of {name} must be forwarded before a seek"
                 )));
             }
 
-            let before = pending;
-            let holds_have_ended = self.broker.now_ms() > holds_end_ms;
             match self.forward_some(name, BATCH, None).await {
-                Ok(Forwarded::Done | Forwarded::Returned(_)) => pending -= u64::from(holds_have_ended),
+                Ok(Forwarded::Done | Forwarded::Returned(_)) => progressed_at = Instant::now(),
                 // A forwarder that found no space holds them too, so waiting for the end of its hold would not help.
                 Ok(Forwarded::Nothing) if progressed_at.elapsed() > FLUSH_STALL && self.lacks_space(&topic, &stats).await => {
                     return Err(ConnectorError::DeadLettersNeedSpace { name: name.to_string(), count: pending });
@@ -199,14 +215,7 @@ impl Delivery {
                 }
                 Err(error) => return Err(error),
             }
-
-            stats = self.resources.backlog(name).await?;
-            pending = pending.min(stats.dead_letters);
-            if pending < before {
-                progressed_at = Instant::now();
-            }
         }
-        Ok(())
     }
 
     /// Whether the broker is known to be too full for a batch of a backlog's dead letters.

@@ -109,6 +109,7 @@ pub enum Call {
     Touch(Reply<()>),
     Stats(Reply<QueueStats>),
     ScheduleStats(Listing, Reply<ScheduleStats>),
+    ListDead(usize, Reply<Vec<u64>>),
     Needed(Reply<SeqSet>),
     Peek(PeekRequest, Reply<Page>),
     Before(u64, Reach, Reply<Earlier>),
@@ -128,7 +129,11 @@ impl Call {
     pub fn only_reads(&self) -> bool {
         matches!(
             self,
-            Self::Stats(_) | Self::ScheduleStats(..) | Self::SessionsOfClient(..) | Self::Unread(_, UnreadAction::Inspect, _)
+            Self::Stats(_)
+                | Self::ScheduleStats(..)
+                | Self::ListDead(..)
+                | Self::SessionsOfClient(..)
+                | Self::Unread(_, UnreadAction::Inspect, _)
         )
     }
 
@@ -154,6 +159,7 @@ impl Call {
             Self::Touch(reply) | Self::Discard(_, reply) | Self::Seek(.., reply) => reply.send(step),
             Self::Stats(reply) => reply.send(step),
             Self::ScheduleStats(_, reply) => reply.send(step),
+            Self::ListDead(_, reply) => reply.send(step),
             Self::Needed(reply) => reply.send(step),
             Self::Peek(_, reply) => reply.send(step),
             Self::Change(.., reply) => reply.send(step),

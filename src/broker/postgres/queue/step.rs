@@ -199,6 +199,7 @@ impl<'a> Step<'a> {
                 Call::ScheduleStats(listing, reply) => {
                     reply.value = Ok(self.schedule_stats(*listing, active_ms, expired_before).await?)
                 }
+                Call::ListDead(max, reply) => reply.value = Ok(self.replica.window.queue.list_dead(*max)),
                 Call::Needed(reply) => reply.value = Ok(self.needed().await?),
                 Call::Before(time_ms, reach, reply) => reply.value = Ok(self.before(*time_ms, *reach).await?),
                 Call::Discard(positions, reply) => {

@@ -196,6 +196,10 @@ impl Engine for Pair {
         self.next().take_dead_letters(queue, max, hold, room).await
     }
 
+    async fn list_dead_letters(&self, queue: &QueueRef, max: usize) -> Result<Vec<u64>, EngineError> {
+        self.next().list_dead_letters(queue, max).await
+    }
+
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.next().settle_dead_letters(queue, tokens, forwarded).await
     }

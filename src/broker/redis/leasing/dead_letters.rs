@@ -1,11 +1,15 @@
 //! Leases dead letters for forwarding.
 
+use bytes::{Buf, Bytes};
+use redis::cmd;
+
 use super::Leasing;
 use crate::broker::{
     DeadLetter, EngineError, LeaseToken, QueueRef, Urgency,
     engine::room::{DEAD_LETTER_BYTES, Room},
     redis::{
         calls::{self, GROUPS_PER_CALL, TakenLetters},
+        keys,
         queues::delivery::report_missing_payload,
     },
 };
@@ -35,6 +39,17 @@ impl Leasing {
             }
         }
         Ok(letters)
+    }
+
+    pub async fn list_dead_letters(&self, queue: &QueueRef, max: usize) -> Result<Vec<u64>, EngineError> {
+        let key = keys::dead_letters(&self.queues.view(queue).await?.key);
+        let mut read = cmd("ZRANGEBYSCORE");
+        read.arg(&key).arg(&["-inf", "+inf", "LIMIT", "0"]).arg(max);
+        let places: Vec<Bytes> = self.executor.query(&key, &read).await?;
+
+        // A place is the sequence of a chunk's first message, and an index in that chunk.
+        let sequence = |mut place: Bytes| place.try_get_u64_le().ok()?.checked_add(place.try_get_u16_le().ok()?.into());
+        Ok(places.into_iter().filter_map(sequence).collect())
     }
 
     pub async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {

@@ -223,6 +223,37 @@ async fn a_seek_waits_for_the_dead_letters_of_a_failed_node_while_other_messages
 }
 
 #[tokio::test]
+async fn a_seek_does_not_wait_for_messages_that_fail_after_it_began() {
+    let rig = Rig::new().await;
+    let dead = rig.topic("dead").await;
+    let sub = rig.subscription("sub", |s| s.dead_letter_policy = policy(&dead)).await;
+    let queue = rig.connector.resources.subscription(&sub).await.unwrap().queue.clone();
+
+    // The test plays the forwarder of another node.
+    rig.connector.supervisor.abort_all();
+    let fail_and_take = async |text: &str| {
+        rig.publish(&[text]).await;
+        exhaust(&rig, &sub).await;
+        rig.connector.broker.dead_letters(&queue, 1, HOLD).await.unwrap().remove(0).token
+    };
+    let earlier = fail_and_take("earlier").await;
+    rig.publish(&["pending"]).await;
+    exhaust(&rig, &sub).await;
+
+    let mut purge = Box::pin(rig.connector.seek(&sub, Some(SeekTo::Time(Span::seconds(4_000_000_000)))));
+    tokio::select! {
+        ended = &mut purge => panic!("the seek did not wait for the earlier dead letter: {ended:?}"),
+        () = eventually(|| async { counts(&rig, &sub).await.0 == 1 && rig.backlog(&sub).await == 1 }) => {}
+    }
+
+    // The clock stands still, so this hold never ends.
+    fail_and_take("later").await;
+    rig.connector.broker.settle_dead_letters(&queue, &[earlier], true).await.unwrap();
+    purge.await.unwrap();
+    assert_eq!(rig.backlog(&sub).await, 0);
+}
+
+#[tokio::test]
 async fn a_dropped_batch_stays_held_and_an_unwritten_verdict_still_removes_it() {
     let rig = Rig::new().await;
     let dead = rig.topic("dead").await;
