@@ -108,6 +108,14 @@ pub(crate) struct Restore {
     #[arg(long, requires = "only")]
     append: bool,
 
+    /// Grant the roles that the created resources had in the archive, including any that were revoked since
+    #[arg(long, requires = "only")]
+    with_grants: bool,
+
+    /// Create the resources without those grants
+    #[arg(long, requires = "only", conflicts_with = "with_grants")]
+    without_grants: bool,
+
     /// The age private keys for an encrypted archive; may be repeated
     #[arg(long, value_name = "FILE")]
     identity_file: Vec<PathBuf>,

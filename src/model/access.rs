@@ -9,6 +9,14 @@ pub struct AccessPolicy {
     pub bindings: Vec<Binding>,
 }
 
+impl AccessPolicy {
+    /// A plan's line for each role of each member.
+    pub(crate) fn describe_grants(&self, resource: &str) -> Vec<String> {
+        let grants = self.bindings.iter().flat_map(|binding| binding.members.iter().map(move |member| (&binding.role, member)));
+        grants.map(|(role, member)| format!("{role} on {resource} to {member}")).collect()
+    }
+}
+
 /// A role given to members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binding {

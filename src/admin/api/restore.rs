@@ -112,6 +112,7 @@ async fn create(
     let _creating = caller.access.requester(admin)?.admit(&Requirements::recreate(&resource)).await?;
 
     let pending = caller.audit((method, ACTION), resource.name());
-    let outcome = if policy.is_some() { "restored with its IAM policy" } else { "restored" };
+    let has_grants = policy.as_ref().is_some_and(|policy| !policy.bindings.is_empty());
+    let outcome = if has_grants { "restored with its IAM policy" } else { "restored" };
     finish(pending, caller.connector.resources.recreate(resource, policy, former).await, |_| outcome.to_owned())
 }

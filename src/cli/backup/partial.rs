@@ -17,6 +17,7 @@ use crate::{
         publish::Recipient,
         resources::{archived::Archived, checkpoints::Claim},
     },
+    model::access::AccessPolicy,
     recovery::{
         Error,
         partial::{
@@ -99,7 +100,7 @@ async fn apply(node: &Node, plan: &mut Plan<'_>, input: &Input) -> Result<(), Er
 
     for entry in plan.missing() {
         let name = entry.resource.name();
-        let incarnation = node.create(entry, plan.former_incarnation(name)).await?;
+        let incarnation = node.create(entry, plan.policy(entry), plan.former_incarnation(name)).await?;
         plan.incarnations.insert(name, incarnation);
     }
     for topic in plan.topics() {
@@ -161,8 +162,8 @@ impl Node {
     }
 
     /// Waits while the project is over its request rate.
-    async fn create(&self, entry: &Entry, former: Option<u64>) -> Result<u64, Error> {
-        let step = Step::Create { resource: &entry.resource, policy: entry.policy.clone(), former };
+    async fn create(&self, entry: &Entry, policy: Option<AccessPolicy>, former: Option<u64>) -> Result<u64, Error> {
+        let step = Step::Create { resource: &entry.resource, policy, former };
         let deadline = Instant::now() + THROTTLED_TIMEOUT;
         let mut backoff = THROTTLED_BACKOFF;
         loop {

@@ -247,20 +247,25 @@ impl Step {
 
     pub(super) fn describe(&self) -> Vec<String> {
         let name = self.target.name();
-        let create = |name: &str, policy: Option<&AccessPolicy>| match policy {
-            Some(policy) if !policy.bindings.is_empty() => format!("create {name}, with its IAM policy"),
-            _ => format!("create {name}"),
+        let grants = |name: &str, policy: Option<&AccessPolicy>| {
+            let grants = policy.map(|policy| policy.describe_grants(name)).unwrap_or_default();
+            grants.into_iter().map(|grant| format!("grant  {grant}"))
         };
 
-        let own = match (self.replaces, self.creates()) {
-            (true, _) => format!("attach {name}"),
-            (false, true) => create(name, self.policy.as_ref()),
-            (false, false) => format!("keep   {name}"),
-        };
+        let mut lines = Vec::new();
+        if let Some(schema) = &self.schema {
+            lines.push(format!("create {}", schema.definition.name));
+            lines.extend(grants(schema.definition.name.as_str(), schema.policy.as_ref()));
+        }
 
-        let mut lines =
-            Vec::from_iter(self.schema.iter().map(|schema| create(schema.definition.name.as_str(), schema.policy.as_ref())));
-        lines.push(own + &self.describe_messages());
+        let verb = match (self.replaces, self.creates()) {
+            (true, _) => "attach",
+            (false, true) => "create",
+            (false, false) => "keep",
+        };
+        lines.push(format!("{verb:6} {name}{}", self.describe_messages()));
+        lines.extend(grants(name, self.policy.as_ref().filter(|_| self.creates() && !self.replaces)));
+
         lines.extend(self.survivors.iter().map(|survivor| format!("attach {survivor} to {name}")));
         lines
     }

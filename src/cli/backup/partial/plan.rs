@@ -8,12 +8,15 @@ use std::{
 use super::Node;
 use crate::{
     broker::Kind,
-    cli::backup::{Restore, print_keys},
+    cli::{
+        backup::{Restore, print_keys},
+        terminal::printable,
+    },
     connector::resources::{
         archived::Archived,
         checkpoints::{Checkpoint, Progress},
     },
-    model::{TopicName, text::count},
+    model::{TopicName, access::AccessPolicy, text::count},
     recovery::{
         Error,
         partial::{
@@ -39,6 +42,7 @@ pub(super) struct Plan<'c> {
     pub restored: BTreeMap<u64, u64>,
     /// That run may have created subscriptions that it did not record.
     was_creating: bool,
+    omits_grants: bool,
 }
 
 /// The resources that this one needs.
@@ -99,8 +103,16 @@ impl<'c> Plan<'c> {
         restored.retain(|incarnation, _| existing.contains(incarnation));
 
         let items = items.into_values().collect();
-        let mut plan =
-            Self { contents, items, incarnations, survivors: BTreeMap::new(), kept, restored, was_creating: is_creating };
+        let mut plan = Self {
+            contents,
+            items,
+            incarnations,
+            survivors: BTreeMap::new(),
+            kept,
+            restored,
+            was_creating: is_creating,
+            omits_grants: options.without_grants,
+        };
         plan.items.sort_by_key(|(entry, _)| (entry.resource.kind() != Kind::Schema, entry.resource.kind()));
 
         plan.find_survivors(node).await?;
@@ -191,15 +203,28 @@ impl<'c> Plan<'c> {
         self.items.iter().map(|(entry, _)| self.remaining(entry)).sum()
     }
 
+    /// The archive's grants on the missing resources. A deletion takes the policy with it, so the deployment cannot say which of
+    /// them were revoked after the backup.
+    fn grants(&self) -> Vec<String> {
+        let policies = self.missing().into_iter().filter_map(|entry| Some((entry.resource.name(), entry.policy.as_ref()?)));
+        policies.flat_map(|(name, policy)| policy.describe_grants(name)).collect()
+    }
+
+    /// The policy with which a missing resource is created. An emptied one stays set, because a preload fills one that is not.
+    pub fn policy(&self, entry: &Entry) -> Option<AccessPolicy> {
+        let mut policy = entry.policy.clone()?;
+        if self.omits_grants {
+            policy.bindings.clear();
+        }
+        Some(policy)
+    }
+
     pub fn print(&self) {
         eprintln!("The archive has {}", self.contents.summary);
         for (entry, found) in &self.items {
             let is_missing = matches!(found, Found::Nothing);
             let mut line = format!("{:6} {}", if is_missing { "create" } else { "keep" }, entry.resource.name());
 
-            if is_missing && entry.policy.is_some() {
-                line += ", with its IAM policy";
-            }
             match &entry.resource {
                 Archived::Subscription(_) if self.is_kept(entry) => line += ": it survived its topic, and keeps its backlog",
                 Archived::Subscription(stored) => {
@@ -224,6 +249,9 @@ impl<'c> Plan<'c> {
         for Survivor { name, topic, .. } in self.survivors.values().flatten() {
             eprintln!("  attach {name} to {topic}");
         }
+        for grant in self.grants() {
+            eprintln!("  {} {}", if self.omits_grants { "do not grant" } else { "grant " }, printable(&grant));
+        }
         for name in &self.contents.left_out {
             eprintln!("  skip   {name}: it was detached or its topic was deleted; to restore it, name it in --only");
         }
@@ -244,6 +272,15 @@ impl<'c> Plan<'c> {
     pub fn check(&self, options: &Restore, mut conflicts: Vec<String>) -> Result<(), Error> {
         for (entry, found) in &self.items {
             conflicts.extend(self.conflict(entry, found, options).map(|text| format!("{} {text}", entry.resource.name())));
+        }
+
+        let grants = self.grants().len() as u64;
+        if grants > 0 && !options.with_grants && !options.without_grants {
+            conflicts.push(format!(
+                "The plan has {} from the time of the backup, which may have been revoked since. Add --with-grants to restore \
+                 them all. Or add --without-grants, and then grant the roles that are still needed.",
+                count(grants, "grant")
+            ));
         }
 
         if conflicts.is_empty() {

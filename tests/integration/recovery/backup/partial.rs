@@ -43,6 +43,7 @@ for_every_backend!(
 );
 for_every_backend!(
     a_deleted_topic_returns_with_its_schema_and_policies,
+    a_revoked_grant_returns_only_on_request,
     a_deleted_topic_returns_under_its_surviving_subscriptions,
     a_message_is_stored_once_for_its_recipients,
     an_interrupted_run_continues,
@@ -154,8 +155,8 @@ async fn a_deleted_topic_returns_with_its_schema_and_policies(backend: Backend) 
         call(&api, "DELETE", resource, json!({})).await;
     }
 
-    assert!(succeeds(&mut restore(&fixture, "shop/orders")).contains("Restored 3 resources and 1 message "));
-    succeeds(&mut restore(&fixture, "shop/dead"));
+    assert!(succeeds(&mut restore(&fixture, "shop/orders --with-grants")).contains("Restored 3 resources and 1 message "));
+    succeeds(&mut restore(&fixture, "shop/dead --with-grants"));
     for (resource, before) in RESOURCES.into_iter().zip(before) {
         assert_eq!(get(&api, resource).await, before);
         assert_eq!(get(&api, &format!("{resource}:getIamPolicy")).await["bindings"], bindings);
@@ -164,6 +165,33 @@ async fn a_deleted_topic_returns_with_its_schema_and_policies(backend: Backend) 
     api.publish_texts(&api.topic("orders"), &[r#"{"id": 2}"#]).await;
     let received = drain(&api, "billing", 2).await;
     assert_eq!(received[0].message.attributes, received[1].message.attributes);
+}
+
+async fn a_revoked_grant_returns_only_on_request(backend: Backend) {
+    const GRANT: &str = "roles/pubsub.subscriber on projects/shop/subscriptions/billing to user:partner@example.com";
+    let (fixture, _password) = with_admin(backend).await;
+    let api = last_node(&fixture).await;
+    let orders = api.create_topic("orders").await;
+    let billing = subscribe(&api, "billing", "orders", json!({})).await;
+    api.publish_texts(&orders, &["a"]).await;
+
+    let bindings = json!([{"role": "roles/pubsub.subscriber", "members": ["user:partner@example.com"]}]);
+    call(&api, "POST", "subscriptions/billing:setIamPolicy", json!({"policy": {"bindings": bindings}})).await;
+    back_up(&fixture);
+    call(&api, "POST", "subscriptions/billing:setIamPolicy", json!({"policy": {}})).await;
+    api.delete_subscription(&billing).await;
+
+    fails(&mut restore(&fixture, "shop/billing"), GRANT);
+    fails(&mut restore(&fixture, "shop --as copy --dry-run"), "--without-grants");
+    assert_eq!(api.get_subscription(&billing).await.unwrap_err().code, Code::NotFound);
+
+    assert!(succeeds(&mut restore(&fixture, "shop/billing --without-grants")).contains(&format!("do not grant {GRANT}")));
+    assert!(get(&api, "subscriptions/billing:getIamPolicy").await["bindings"].is_null());
+    assert_eq!(texts(&drain(&api, "billing", 1).await), ["a"]);
+
+    // A resource that exists keeps its policy, so there is nothing to choose.
+    succeeds(&mut restore(&fixture, "shop/billing --append"));
+    assert!(get(&api, "subscriptions/billing:getIamPolicy").await["bindings"].is_null());
 }
 
 async fn a_deleted_topic_returns_under_its_surviving_subscriptions(backend: Backend) {
@@ -416,9 +444,9 @@ async fn archives_of_earlier_releases_restore_in_part(backend: Backend) {
     for (index, recording) in recordings("backup").iter().enumerate() {
         fs::copy(recording.path().join("archive"), fixture.folder.path().join("archive")).unwrap();
         let project = format!("copy-{index}");
-        let report = succeeds(&mut restore(&fixture, &format!("shop --as {project}")));
+        let report = succeeds(&mut restore(&fixture, &format!("shop --as {project} --with-grants")));
         assert!(report.contains("skip   projects/shop/subscriptions/orphan"), "{report}");
-        succeeds(&mut restore(&fixture, &format!("shop/orphan --as {project}/orphan")));
+        succeeds(&mut restore(&fixture, &format!("shop/orphan --as {project}/orphan --with-grants")));
 
         let api = Api::connect(&[fixture.nodes[0].address], project, Transport::Grpc).await;
         let plain = [9, 13, 17].into_iter().chain(20..30).collect();
@@ -440,7 +468,7 @@ async fn a_mistake_changes_nothing(backend: Backend) {
     fails(&mut restore(&fixture, "shop"), "truncated");
 
     fs::write(&path, archive).unwrap();
-    succeeds(&mut restore(&fixture, "projects/shop --dry-run"));
+    succeeds(&mut restore(&fixture, "projects/shop --with-grants --dry-run"));
     fails(&mut restore(&fixture, "sho"), "the archive has no project");
     fails(&mut restore(&fixture, "shop/plain --as projects/shop/topics/other"), "not a valid subscription name");
     fails(&mut landline(&fixture, &["restore", "-", "--only", "shop"]), "cannot read a pipe");

@@ -135,10 +135,7 @@ async fn a_deleted_subscription_returns_as_it_was(backend: Backend) {
 
     let change = undo_json(&fixture, "").remove(0);
     assert_eq!((&change["actor"], &change["messages"]), (&json!("anonymous"), &json!(4)), "{change}");
-    assert!(
-        succeeds(&mut undo(&fixture, "shop/billing --dry-run"))
-            .contains("create projects/shop/subscriptions/billing, with its IAM")
-    );
+    assert!(succeeds(&mut undo(&fixture, "shop/billing --dry-run")).contains(" on projects/shop/subscriptions/billing to user:"));
     assert_eq!(restored(&fixture, "shop/billing"), 4);
     assert_eq!(undo_json(&fixture, "shop/billing")[0]["state"], "already_undone");
     fails(&mut undo(&fixture, "shop/billing --discard"), "already undone");
