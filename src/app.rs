@@ -14,6 +14,7 @@ pub(crate) mod floor;
 mod lifecycle;
 pub(crate) mod logs;
 mod methods;
+mod moving;
 mod node;
 mod preload;
 mod pushing;

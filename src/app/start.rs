@@ -55,7 +55,7 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
     let expects_service = !config.connector.emulator;
     let broker = engine.open(&factory::Options { expects_service, ..config.engine_options() }).await?;
     if !config.broker.move_from.as_os_str().is_empty() {
-        crate::recovery::require_moved(broker.as_ref(), &config.broker.move_from).await?;
+        super::moving::require_moved(broker.as_ref(), &config.broker.move_from).await?;
     }
     let max_life_ms = u64::from(config.connector.max_ack_extension_seconds) * 1000;
     let pulse = if expects_service { Some(Pulse::read(broker.clone(), max_life_ms).await.map_err(broker_error)?) } else { None };

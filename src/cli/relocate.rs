@@ -33,7 +33,24 @@ pub(super) fn run(options: &Move, settings: &Config) -> Result<(), CommandError>
         Some(Restored { summary, .. }) => format!("Moved {summary} from {directory} to {broker}"),
         None => format!("The data in {directory} has already moved to {broker}"),
     });
+    note(&left_behind(&settings.broker.move_from));
     Ok(())
+}
+
+/// The manual lets the operator delete the directory next.
+fn left_behind(directory: &Path) -> String {
+    let mut text =
+        "A move does not carry leases, so outstanding messages are redelivered; the keys of duplicate detection; or what \
+                    is kept for `landline undo`."
+            .to_owned();
+
+    for (name, content) in [("keys.json", "service account keys"), ("quarantine", "the files that a repair has replaced")] {
+        let path = directory.join(name);
+        if path.exists() {
+            text += &format!(" Nor does it carry {}, which has {content}; keep a copy.", path.display());
+        }
+    }
+    text
 }
 
 async fn relocate(options: &Move, settings: &Config) -> Result<Option<Restored>, Error> {
@@ -43,7 +60,7 @@ async fn relocate(options: &Move, settings: &Config) -> Result<Option<Restored>,
     let target = backup::open(settings).await?;
     let moved = match open_when_unused(directory).await {
         Ok(source) => {
-            let moved = recovery::relocate(source.clone(), target.as_ref(), options.force).await;
+            let moved = recovery::relocate(source.clone(), directory, target.as_ref(), options.force).await;
             source.close().await;
             moved
         }

@@ -12,6 +12,7 @@
 use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::{
@@ -24,25 +25,55 @@ use super::{
 use crate::{
     broker::{Engine, EngineError, Kind},
     connector::{
-        cluster::records::{self, ABSENT, MOVE, SECRET},
+        cluster::records::{self, ABSENT, MOVE, MOVE_SOURCE, SECRET},
         record,
         secret::{self, Seal},
     },
 };
 
-/// Fails until a move has filled the broker. A node that served it earlier would hide the directory's data, and block the move.
-pub(crate) async fn require_moved(broker: &dyn Engine, directory: &Path) -> Result<(), EngineError> {
-    if broker.get(Kind::System, MOVE).await?.is_some() {
-        return Ok(());
+/// The record [`MOVE_SOURCE`].
+#[derive(Serialize, Deserialize)]
+struct Origin {
+    /// That of the move. A later restore can bring the result of another one.
+    id: u64,
+    directory: String,
+}
+
+/// The move that has filled a broker.
+pub(crate) struct FinishedMove {
+    /// The source's seal has the same.
+    pub id: u64,
+    /// Its `MOVE_FROM`. An archive does not have that.
+    pub directory: Option<String>,
+}
+
+pub(crate) async fn finished_move(broker: &dyn Engine) -> Result<Option<FinishedMove>, EngineError> {
+    let Some(id) = read::<u64>(broker, MOVE).await? else { return Ok(None) };
+    if broker.get(Kind::System, SECRET).await?.is_some_and(|marker| marker.body == secret::RESTORING) {
+        return Ok(None);
     }
-    Err(EngineError::Unavailable(format!(
-        "waiting for `landline move` to copy the data in {}; to serve this broker without that data, remove MOVE_FROM",
-        directory.display()
-    )))
+
+    let origin = read::<Origin>(broker, MOVE_SOURCE).await?.filter(|origin| origin.id == id);
+    Ok(Some(FinishedMove { id, directory: origin.map(|origin| origin.directory) }))
+}
+
+/// The ID of the move that has taken a broker's data.
+pub(crate) async fn sealed_by(source: &dyn Engine) -> Result<Option<u64>, EngineError> {
+    Ok(source.get(Kind::System, SECRET).await?.as_ref().and_then(Seal::read).map(|seal| seal.id))
+}
+
+async fn read<T: DeserializeOwned>(broker: &dyn Engine, name: &str) -> Result<Option<T>, EngineError> {
+    let found = broker.get(Kind::System, name).await?;
+    found.as_ref().map(record::decode).transpose().map_err(|_| EngineError::Corrupt(format!("the record {name} cannot be read")))
 }
 
 /// Returns `None` if an earlier run has copied the data. With `force`, a source that has moved to another broker is copied too.
-pub(crate) async fn relocate(source: Arc<dyn Engine>, target: &dyn Engine, force: bool) -> Result<Option<Restored>, Error> {
+pub(crate) async fn relocate(
+    source: Arc<dyn Engine>,
+    directory: &Path,
+    target: &dyn Engine,
+    force: bool,
+) -> Result<Option<Restored>, Error> {
     let seal = source.get(Kind::System, SECRET).await?.as_ref().and_then(Seal::read);
     if let Some(seal) = &seal {
         if finish(seal, target).await? {
@@ -62,12 +93,12 @@ pub(crate) async fn relocate(source: Arc<dyn Engine>, target: &dyn Engine, force
         replace(source.as_ref(), SECRET, seal.secret.map(Bytes::from)).await?;
     }
 
-    let restored = copy_and_seal(&source, &mut target).await?;
+    let restored = copy_and_seal(&source, directory, &mut target).await?;
     target.commit().await?;
     Ok(Some(restored))
 }
 
-async fn copy_and_seal(source: &Arc<dyn Engine>, target: &mut Target<'_>) -> Result<Restored, Error> {
+async fn copy_and_seal(source: &Arc<dyn Engine>, directory: &Path, target: &mut Target<'_>) -> Result<Restored, Error> {
     let bytes = SyncIoBridge::new(StreamReader::new(export(source.clone())));
     let archive = tokio::task::spawn_blocking(move || Reader::new(bytes)).await.map_err(std::io::Error::from)??;
 
@@ -81,6 +112,8 @@ async fn copy_and_seal(source: &Arc<dyn Engine>, target: &mut Target<'_>) -> Res
 
     let secret = target.secret.as_ref().map(|body| String::from_utf8_lossy(body).into_owned());
     let seal = Seal { id: rand::random(), claim: target.claim, secret };
+    let origin = Origin { id: seal.id, directory: directory.to_string_lossy().into_owned() };
+    replace(target.broker, MOVE_SOURCE, Some(record::encode(&origin)?)).await?;
     replace(target.broker, MOVE, Some(record::encode(&seal.id)?)).await?;
     target.check_claim().await?;
     replace(source.as_ref(), SECRET, Some(seal.body())).await?;
@@ -89,8 +122,7 @@ async fn copy_and_seal(source: &Arc<dyn Engine>, target: &mut Target<'_>) -> Res
 
 /// Commits the target if the run that wrote the seal did not. Returns false if the target does not have that run's copy.
 async fn finish(seal: &Seal, broker: &dyn Engine) -> Result<bool, Error> {
-    let id: Option<u64> = broker.get(Kind::System, MOVE).await?.as_ref().map(record::decode).transpose()?;
-    if id != Some(seal.id) {
+    if read::<u64>(broker, MOVE).await? != Some(seal.id) {
         return Ok(false);
     }
 
@@ -120,7 +152,7 @@ mod tests {
     async fn sealed() -> (Arc<dyn Engine>, Arc<dyn Engine>) {
         let (source, target): (Arc<dyn Engine>, Arc<dyn Engine>) = (Embedded::memory(), Embedded::memory());
         replace(source.as_ref(), SECRET, Some(BODY)).await.unwrap();
-        copy_and_seal(&source, &mut Target::claim(target.as_ref()).await.unwrap()).await.unwrap();
+        copy_and_seal(&source, Path::new("data"), &mut Target::claim(target.as_ref()).await.unwrap()).await.unwrap();
         (source, target)
     }
 
@@ -133,8 +165,15 @@ mod tests {
         let (source, target) = sealed().await;
         assert!(!is_servable(&source).await && !is_servable(&target).await);
 
-        assert!(relocate(source.clone(), target.as_ref(), false).await.unwrap().is_none());
+        assert!(relocate(source.clone(), Path::new("data"), target.as_ref(), false).await.unwrap().is_none());
         assert!(!is_servable(&source).await && is_servable(&target).await);
+    }
+
+    #[test]
+    fn the_origin_matches_its_fixture() {
+        let origin = Origin { id: 7, directory: "/var/lib/landline/data".into() };
+        let fixture = std::fs::read_to_string("tests/formats/move-source.json").unwrap();
+        assert_eq!(record::encode(&origin).unwrap(), fixture.trim_end());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,7 +181,7 @@ mod tests {
         let (source, target) = sealed().await;
         let _restore = Target::claim(target.as_ref()).await.unwrap();
 
-        assert!(relocate(source, target.as_ref(), false).await.is_err());
+        assert!(relocate(source, Path::new("data"), target.as_ref(), false).await.is_err());
         assert!(!is_servable(&target).await);
     }
 }

@@ -221,7 +221,10 @@ async fn a_moved_directory_stays_sealed_and_its_target_has_the_messages() {
         assert!(format!("{error:?}").contains("has moved this directory"), "{error:?}");
 
         let target = open(directory.path(), None).await;
-        assert!(relocate(source, target.server.broker(), false).await.unwrap().is_none(), "the move is complete");
+        assert!(
+            relocate(source, directory.path(), target.server.broker(), false).await.unwrap().is_none(),
+            "the move is complete"
+        );
         target.delivers("backlog", "a1 a2").await;
     }
 }

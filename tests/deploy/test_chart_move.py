@@ -14,7 +14,6 @@ from test_recorded_init import changed, contents
 
 VALUES = {"mode": "postgres", "postgres": {"urlSecret": "database"}, "moveFromEmbedded": True}
 DATABASE = '--postgres "$DB_HOSTS" --postgres-ca-file "$DB_CA"'
-MOVE_FROM = {"name": "CONNECTORS_GCP_MOVE_FROM", "value": "/data"}
 
 
 def pod(workload: dict) -> dict:
@@ -35,8 +34,10 @@ class Move(unittest.TestCase):
             self.assertEqual(annotations["landline/move"], one(objects, "Job")["metadata"]["name"])
 
             [broker] = [item for item in node["env"] if item["name"] == "CONNECTORS_GCP_BROKER_URL"]
+            [mount] = job["containers"][0]["volumeMounts"]
+            self.assertRegex(mount["mountPath"], f"^/volumes/[^/]+/{claim}$")
             for container in node, job["containers"][0]:
-                self.assertIn(MOVE_FROM, container["env"])
+                self.assertIn({"name": "CONNECTORS_GCP_MOVE_FROM", "value": mount["mountPath"]}, container["env"])
                 self.assertIn(broker, container["env"])
 
     def test_a_declaration_reaches_the_job_and_the_new_pods_but_no_older_pod(self) -> None:

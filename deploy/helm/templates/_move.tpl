@@ -3,6 +3,11 @@
 {{- if and .Values.moveFromEmbedded (ne .Values.mode "embedded") }}true{{ end -}}
 {{- end -}}
 
+{{- /* The nodes lack the volume, and tell their move from a rehearsal by this path. */ -}}
+{{- define "landline.moveFrom" -}}
+{{ printf "/volumes/%s/%s" .Release.Namespace (include "landline.claim" .) | quote }}
+{{- end -}}
+
 {{- /* The pod of the Job that moves the data. It waits for the volume and its lock until the StatefulSet's pod has stopped. */ -}}
 {{- define "landline.movePod" -}}
 metadata:
@@ -13,11 +18,11 @@ spec:
     - name: move
       {{- include "landline.jobContainer" . | nindent 6 }}
         {{- include "landline.jobBrokerEnv" . | trim | nindent 8 }}
-        - {name: CONNECTORS_GCP_MOVE_FROM, value: /data}
+        - {name: CONNECTORS_GCP_MOVE_FROM, value: {{ include "landline.moveFrom" . }}}
       args: [move]
       resources: {{ toJson .Values.resources }}
       volumeMounts:
-        - {name: data, mountPath: /data}
+        - {name: data, mountPath: {{ include "landline.moveFrom" . }}}
         {{- range .Values.extraVolumeMounts }}
         - {{ toJson . }}
         {{- end }}

@@ -63,7 +63,7 @@ spec:
         {{- end }}
         {{- if include "landline.moving" . }}
         - name: CONNECTORS_GCP_MOVE_FROM
-          value: /data
+          value: {{ include "landline.moveFrom" . }}
         {{- end }}
         {{- if and .Values.otlp.endpoint .Values.otlp.headersSecret.name }}
         - name: CONNECTORS_GCP_OTLP_HEADERS

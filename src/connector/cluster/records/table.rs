@@ -33,6 +33,8 @@ system_records! {
     PREVIOUS_SECRET = "secret/previous", written_by: "connector::secret::keyring", backed_up: false;
     /// Names the store's data. An archive has the number in its summary, and a restore writes the record.
     DATA_ID = "data-id", written_by: "connector::data_id", backed_up: false;
+    /// The `MOVE_FROM` of the move that filled the broker, for the nodes that cannot read the directory.
+    MOVE_SOURCE = "move/source", written_by: "recovery::relocation", backed_up: false;
     /// Marks a topic whose log may hold messages for only some subscriptions. A restore writes its own markers.
     ADDRESSED_TOPICS = "addressed/", written_by: "connector::addressed", backed_up: false;
     /// Followed by a process's instance ID. The IDs of its key versions.

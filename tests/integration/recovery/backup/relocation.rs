@@ -1,6 +1,7 @@
 //! `landline move`.
 
 use std::{
+    fs,
     io::{BufRead, BufReader},
     process::{Command, Stdio},
 };
@@ -18,6 +19,7 @@ use crate::{
 for_durable_backends!(
     #[before_commit(Embedded)]
     only_one_of_the_two_brokers_is_ever_served,
+    a_node_serves_only_the_move_of_its_own_directory,
 );
 
 const MOVE_FROM: &str = "CONNECTORS_GCP_MOVE_FROM";
@@ -28,6 +30,43 @@ fn move_to(target: &Fixture, source: &Fixture) -> Command {
     command
 }
 
+/// A node waits for an external broker. On the embedded broker it exits, because its lock would keep the move out.
+async fn assert_waits(target: &Fixture, backend: Backend, cause: &str) {
+    match Node::start(target.nodes[0].spec.clone()) {
+        Ok(node) => {
+            eventually("the node logs the cause", SOON, async || node.log_tail().contains(cause)).await;
+            assert_eq!(rest::get(node.address, &format!("/v1/projects/{PROJECT}/topics")).await.status, 503);
+        }
+        Err(log) => assert!(backend == Backend::Embedded && log.contains(cause), "{log}"),
+    }
+}
+
+async fn a_node_serves_only_the_move_of_its_own_directory(backend: Backend) {
+    const REHEARSAL: &str = "the result of another move";
+    let mut source = Fixture::start(Backend::Embedded).await;
+    let topic = client(&source).await.create_topic("orders").await;
+    stop(&mut source);
+
+    let copy = source.folder.path().join("copy");
+    succeeds(Command::new("cp").arg("-R").arg(source.data()).arg(&copy));
+    fs::write(copy.join("keys.json"), "").unwrap();
+    let mut target = empty(backend).await;
+    let report = succeeds(landline(&target, &["move"]).env(MOVE_FROM, &copy));
+    assert!(report.contains("does not carry leases") && report.contains("copy/keys.json"), "{report}");
+
+    // The second directory is one that the node cannot see, as on Kubernetes.
+    for directory in [source.data(), source.folder.path().join("elsewhere")] {
+        target.nodes[0].spec.env.push((MOVE_FROM.to_owned(), directory.display().to_string()));
+        assert_waits(&target, backend, &format!("{}: the broker has {REHEARSAL}", directory.display())).await;
+        target.nodes[0].spec.env.pop();
+    }
+
+    target.nodes[0].spec.env.push((MOVE_FROM.to_owned(), copy.display().to_string()));
+    start(&mut target).await.get_topic(&topic).await.unwrap();
+    fs::remove_dir_all(&copy).unwrap();
+    start(&mut target).await.get_topic(&topic).await.unwrap();
+}
+
 async fn only_one_of_the_two_brokers_is_ever_served(backend: Backend) {
     const WAITING: &str = "waiting for `landline move`";
     let mut source = Fixture::start(Backend::Embedded).await;
@@ -36,13 +75,7 @@ async fn only_one_of_the_two_brokers_is_ever_served(backend: Backend) {
 
     let mut target = empty(backend).await;
     target.nodes[0].spec.env.extend([(MOVE_FROM.to_owned(), source.data().display().to_string())]);
-    match Node::start(target.nodes[0].spec.clone()) {
-        Ok(node) => {
-            eventually("the node logs the cause", SOON, async || node.log_tail().contains(WAITING)).await;
-            assert_eq!(rest::get(node.address, &format!("/v1/projects/{PROJECT}/topics")).await.status, 503);
-        }
-        Err(log) => assert!(backend == Backend::Embedded && log.contains(WAITING), "{log}"),
-    }
+    assert_waits(&target, backend, WAITING).await;
 
     let mut moving = move_to(&target, &source).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(moving.stderr.take().unwrap()).lines().map(Result::unwrap);
