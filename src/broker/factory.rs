@@ -99,6 +99,11 @@ impl<'u> Location<'u> {
         self.data_directory().is_some_and(|directory| !embedded::repair::has_data(directory).unwrap_or(false))
     }
 
+    /// Fails if writing to a local directory would lock its node out.
+    pub(crate) fn check_owner(self) -> Result<(), EngineError> {
+        self.data_directory().map_or(Ok(()), embedded::repair::check_owner)
+    }
+
     /// Validates the URL and reads the files that it names, without connecting.
     pub(crate) fn check_url(self) -> Result<(), String> {
         match self {

@@ -211,6 +211,7 @@ pub(super) async fn open(settings: &Config) -> Result<Arc<dyn Engine>, EngineErr
         return Err(EngineError::Unavailable("BROKER_URL is memory:, which exists only inside a node".into()));
     }
     settings.broker.check_choice().map_err(EngineError::Unavailable)?;
+    engine.check_owner()?;
     engine.open(&settings.engine_options()).await
 }
 

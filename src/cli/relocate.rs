@@ -56,6 +56,7 @@ fn left_behind(directory: &Path) -> String {
 async fn relocate(options: &Move, settings: &Config) -> Result<Option<Restored>, Error> {
     let directory = settings.broker.move_from.as_path();
     check_directory(directory, settings.broker.engine())?;
+    Location::Embedded(directory).check_owner()?;
 
     let target = backup::open(settings).await?;
     let moved = match open_when_unused(directory).await {

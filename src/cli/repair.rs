@@ -87,6 +87,8 @@ pub(crate) fn repair(arguments: &Repair, config: &Config) -> Result<Conclusion, 
         }
         return live::check(config, if arguments.remove_unlisted_snapshots { Mode::RepairSnapshots } else { Mode::Repair });
     };
+    repair::check_owner(directory)?;
+
     let (mut report, mut copies) =
         (repair::verify(directory)?, arguments.quarantine.clone().unwrap_or_else(|| directory.join("quarantine")));
     let (log_is_corrupt, (keys_finding, intact_keys)) = (!report.findings.is_empty(), check_keys(directory)?.unzip());

@@ -8,7 +8,7 @@ mod quarantine;
 pub(super) mod scrub;
 mod seals;
 
-use std::{path::Path, sync::Arc};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
 use self::overlay::Overlay;
 pub(crate) use self::quarantine::quarantine;
@@ -49,10 +49,33 @@ pub(crate) fn open_read_only(directory: &Path) -> Result<(Arc<dyn Engine>, Lock)
     Ok((broker, lock))
 }
 
+fn is_data(name: &str) -> bool {
+    is_segment(name) || name == "watermark" || checkpoint_file::NAMES.contains(&name)
+}
+
 /// Whether a node has used the directory.
 pub(crate) fn has_data(directory: &Path) -> std::io::Result<bool> {
-    let is_data = |name: &String| is_segment(name) || name == "watermark" || checkpoint_file::NAMES.contains(&name.as_str());
-    Ok(Os.list(directory)?.iter().any(is_data))
+    Ok(Os.list(directory)?.iter().any(|name| is_data(name)))
+}
+
+/// Fails if the data belongs to another user, whose node could not open the files that this process would write. Other faults of
+/// the directory are left to the code that opens it.
+pub(crate) fn check_owner(directory: &Path) -> Result<(), EngineError> {
+    let names = Os.list(directory).unwrap_or_default();
+    let files = names.iter().filter(|name| is_data(name)).filter_map(|name| fs::metadata(directory.join(name)).ok());
+    let owners: Vec<_> = files.map(|file| file.uid()).collect();
+    let Some(owner) = owners.first() else { return Ok(()) };
+
+    // A network file system can give new files another owner than the process's user, so this asks with a file that has no name.
+    let user = tempfile::tempfile_in(directory).and_then(|file| file.metadata());
+    if owners.contains(&user.map_or_else(|_| rustix::process::geteuid().as_raw(), |file| file.uid())) {
+        return Ok(());
+    }
+    Err(EngineError::Unavailable(format!(
+        "the data in {} belongs to the user with ID {owner}, whose node could not open the files that this command writes; run it \
+         as that user, for example with `sudo -u '#{owner}'`",
+        directory.display()
+    )))
 }
 
 fn lock_for_reading(directory: &Path) -> Result<Lock, EngineError> {

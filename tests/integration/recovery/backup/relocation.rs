@@ -1,13 +1,15 @@
 //! `landline move`.
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{BufRead, BufReader},
+    os::unix::fs::chown,
     process::{Command, Stdio},
 };
 
 use super::{
-    client, empty, fails, landline,
+    back_up, client, empty, fails, landline,
     sample::{self, PROJECT, drain},
     start, stop, succeeds,
 };
@@ -125,4 +127,25 @@ async fn a_rejected_move_leaves_the_source_usable_and_a_moved_directory_needs_fo
 
     succeeds(move_to(&second, &source).arg("--force"));
     start(&mut second).await.get_topic(&topic).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_writes_to_the_data_of_another_user() {
+    const NOBODY: u32 = 65534;
+    let (source, target) = (empty(Backend::Embedded).await, empty(Backend::Embedded).await);
+    let archive = back_up(&target);
+
+    let paths = || fs::read_dir(source.data()).unwrap().map(|entry| entry.unwrap().path());
+    if paths().any(|path| chown(path, Some(NOBODY), None).is_err()) {
+        return eprintln!("skipped: only root can give files to another user");
+    }
+    let files = || BTreeMap::from_iter(paths().map(|path| (path.clone(), fs::metadata(path).unwrap().modified().unwrap())));
+    let before = files();
+
+    let reason = format!("belongs to the user with ID {NOBODY}");
+    fails(&mut move_to(&target, &source), &reason);
+    fails(&mut move_to(&source, &target), &reason);
+    fails(landline(&source, &["restore"]).arg(archive), &reason);
+    fails(&mut landline(&source, &["repair", "--yes"]), &reason);
+    assert_eq!(files(), before);
 }
