@@ -116,7 +116,8 @@ fn configured_bindings(policies: &ProjectPolicies) -> Vec<(&'static str, String,
     std::iter::once(("AUTH_ADMINS", "projects/*".to_owned(), admins)).chain(of_file).collect()
 }
 
-/// Adds the members that every caller is, and each user's domain with its issuer's prefix.
+/// Adds the members that every caller is, and each user's domain with its issuer's prefix. It also adds the service account with a
+/// user's address, because that is who a person is with a key of their own.
 fn with_implied(principals: &[String]) -> HashSet<String> {
     let domains = principals.iter().filter_map(|principal| {
         let (local, domain) = principal.strip_prefix("user:")?.rsplit_once('@')?;
@@ -124,7 +125,9 @@ fn with_implied(principals: &[String]) -> HashSet<String> {
         Some(format!("domain:{prefix}{domain}"))
     });
 
-    let all = principals.iter().cloned().chain(domains).chain(EVERYONE.map(str::to_owned));
+    let accounts = principals.iter().filter_map(|principal| Some(format!("serviceAccount:{}", principal.strip_prefix("user:")?)));
+
+    let all = principals.iter().cloned().chain(domains).chain(accounts).chain(EVERYONE.map(str::to_owned));
     all.map(|member| canonical(&member).into_owned()).collect()
 }
 

@@ -111,6 +111,7 @@ async fn every_grant_is_listed_with_its_source(backend: Backend) {
     );
     let root = review("serviceAccount:root@p1.example");
     assert!(root.starts_with("projects/*") && root.contains("by AUTH_ADMINS") && root.contains("actAs"), "{root}");
+    assert_eq!(review("user:Root@p1.example"), root);
 }
 
 async fn a_missing_encryption_key_is_named(backend: Backend) {
