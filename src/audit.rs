@@ -123,12 +123,12 @@ impl AuditLog {
         self.subscription().into_iter().chain(self.reads_subscription()).collect()
     }
 
-    /// Records that a principal reads a subscription, unless this node has done so in the last hour.
-    pub fn read(&self, principal: &str, subscription: &str, record: impl FnOnce() -> Record) {
+    /// Records that a principal reads a subscription with a key, unless this node has done so in the last hour.
+    pub fn read(&self, principal: &str, key_id: Option<&str>, subscription: &str, record: impl FnOnce() -> Record) {
         let Some(shared) = &self.0 else { return };
         let (reader, due) = {
             let mut readers = shared.readers.lock();
-            let reader = readers.identify(principal, subscription);
+            let reader = readers.identify(principal, key_id, subscription);
             (reader, readers.admit(reader, !IS_LOG_STALLED.load(Relaxed), Instant::now()))
         };
         if !due.log && !due.topic {
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn a_flood_of_reads_leaves_room_for_other_records() {
         let (log, entries, reads) = AuditLog::new(Some(TopicName::new("ops", "audit").unwrap()));
-        (0..MAX_QUEUED + 3).for_each(|number| log.read(&number.to_string(), "s", || record("s")));
+        (0..MAX_QUEUED + 3).for_each(|number| log.read(&number.to_string(), None, "s", || record("s")));
 
         log.record(&record("a"));
         log.deny(&record("a"));

@@ -16,7 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_READERS: usize = 100_000;
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A keyed hash of a principal and a subscription, so that an entry's size does not depend on their names.
+/// A keyed hash of a principal, its key and a subscription, so that an entry's size does not depend on their names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Reader(u64);
 
@@ -54,8 +54,8 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    pub fn identify(&self, principal: &str, subscription: &str) -> Reader {
-        Reader(self.hasher.hash_one((principal, subscription)))
+    pub fn identify(&self, principal: &str, key_id: Option<&str>, subscription: &str) -> Reader {
+        Reader(self.hasher.hash_one((principal, key_id, subscription)))
     }
 
     /// The caller must write the records that are due.
@@ -103,7 +103,7 @@ mod tests {
     fn a_reader_is_due_once_an_hour() {
         let (mut readers, start) = (Readers::default(), Instant::now());
         let [reader, other_principal, other_subscription] =
-            [("a", "s"), ("b", "s"), ("a", "t")].map(|(principal, name)| readers.identify(principal, name));
+            [("a", "s"), ("b", "s"), ("a", "t")].map(|(principal, name)| readers.identify(principal, None, name));
 
         let due = (0..3 * 3600).filter(|second| readers.admit(reader, true, start + Duration::from_secs(*second)) != NONE);
         assert_eq!(due.collect::<Vec<_>>(), [0, 3600, 7200]);

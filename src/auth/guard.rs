@@ -285,7 +285,7 @@ impl Guard {
     pub(crate) fn record_read(&self, caller: &Caller, method: &'static str, subscription: &str) {
         if self.mode == Mode::Enforce {
             let record = || Record::new(caller.actor(), method, subscription);
-            self.authenticator.audit_log.read(&caller.members()[0], subscription, record);
+            self.authenticator.audit_log.read(&caller.members()[0], caller.key_id.as_deref(), subscription, record);
         }
     }
 

@@ -5,17 +5,18 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::{
-    Caller, SUBSCRIBER,
+    AUDIENCE, Caller, SUBSCRIBER,
     site::{Site, messages},
 };
 use crate::{
-    fixture::{Backend, eventually, wait::SOON},
+    fixture::{Backend, eventually, keys::KeyFile, wait::SOON},
     for_every_backend, for_one_backend,
 };
 
 for_every_backend!(a_reader_is_recorded_once_and_apart_from_changes, a_consumer_is_listed_with_its_principal);
 for_one_backend!(
     a_dropped_record_of_an_open_stream_is_repeated,
+    each_key_of_an_account_is_recorded,
     reading_the_records_adds_one_record,
     a_principal_is_shown_only_to_callers_with_credentials,
     only_enforce_records_reads,
@@ -92,6 +93,22 @@ async fn a_dropped_record_of_an_open_stream_is_repeated(backend: Backend) {
     site.as_root("DELETE ops/subscriptions/landline-reads", Value::Null).await;
     eventually("the record", SOON, async || reads(&site, "root").await.len() == 1).await;
     assert_eq!(logged_reads(&site), 1);
+}
+
+async fn each_key_of_an_account_is_recorded(backend: Backend) {
+    let site = Site::start(backend, &[TOPIC]).await;
+    assert_eq!(pull(&site, "subscriber", "p1/subscriptions/billing").await, 200);
+
+    let second = KeyFile::new("subscriber@p1.example", "p1");
+    second.register(&site.security.path("keys.json"));
+    let caller = Caller::new(&site.fixture, Some(second.sign(AUDIENCE)));
+    let (method, request) =
+        (format!("{SUBSCRIBER}.Pull"), json!({"subscription": BILLING, "maxMessages": 1, "returnImmediately": true}));
+    eventually("the second key", SOON, async || caller.call(&method, request.clone()).await.is_ok()).await;
+
+    eventually("both records", SOON, async || reads(&site, "root").await.len() == 2).await;
+    let records = json!(reads(&site, "root").await).to_string();
+    assert!(records.contains(second.id()) && records.contains(&site.security.key("subscriber").2), "{records}");
 }
 
 async fn reading_the_records_adds_one_record(backend: Backend) {
