@@ -72,6 +72,8 @@ pub(in crate::connector) enum Query {
     Uses(Vec<u64>),
     /// The node's instance ID, and when it last accepted each service account key.
     KeyUses,
+    /// The service account keys in the node's file.
+    AcceptedKeys,
 }
 
 /// The streams of a queue that have one of these sessions.
@@ -196,6 +198,8 @@ pub(crate) struct Peers {
     pub(in crate::connector) checks: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
     /// Empty on a node that checks no keys.
     pub(in crate::connector) key_uses: OnceLock<Arc<KeyUses>>,
+    /// Returns the reply to [`Query::AcceptedKeys`].
+    pub(in crate::connector) accepted_keys: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
 }
 
 impl Peers {
@@ -216,6 +220,7 @@ impl Peers {
             samples: OnceLock::new(),
             checks: OnceLock::new(),
             key_uses: OnceLock::new(),
+            accepted_keys: OnceLock::new(),
         }
     }
 
@@ -357,6 +362,7 @@ impl Peers {
             Query::KeyUses => {
                 encode(&(&self.membership.instance.0, self.key_uses.get().map(|uses| uses.report()).unwrap_or_default()))
             }
+            Query::AcceptedKeys => encode(&self.accepted_keys.get().map(|keys| keys())),
             Query::TopicCounters(channel) => encode(&self.observer.topic_counters(channel)),
             Query::SubscriptionCounters(queue) => encode(&self.observer.subscription_counters(queue).await),
             Query::HistoryLength => encode(&self.samples.get().map(|samples| samples.count())),

@@ -38,10 +38,17 @@ fn render(usage: &KeyUsage) -> Vec<String> {
         None if usage.unreachable_nodes.is_empty() => "A node is starting or stopping, so uses may be missing. Try again.".into(),
         None => format!("Uses may be missing, because these nodes did not reply: {}.", usage.unreachable_nodes.join(", ")),
     });
+
+    if usage.keys.iter().any(|key| !key.only_on_nodes.is_empty()) {
+        lines.push("The nodes' key files differ. A revoked key works until every node has the current file.".into());
+    }
+    if !usage.unchecked_nodes.is_empty() {
+        lines.push(format!("These nodes did not list their keys, and may accept others: {}.", usage.unchecked_nodes.join(", ")));
+    }
     lines
 }
 
-fn describe(UsedKey { key, last_used, unused_since }: &UsedKey) -> String {
+fn describe(UsedKey { key, last_used, unused_since, only_on_nodes }: &UsedKey) -> String {
     let state = match (last_used.map(describe_time), unused_since.map(describe_time)) {
         (Some(last), Some(since)) if last == since => format!("last used {last}"),
         (Some(last), Some(since)) => format!("last recorded use {last}, unused since {since}"),
@@ -49,5 +56,6 @@ fn describe(UsedKey { key, last_used, unused_since }: &UsedKey) -> String {
         (None, Some(since)) => format!("unused since {since}"),
         (None, None) => "use unknown".into(),
     };
-    format!("{} serviceAccount:{} {state}", key.id, key.email)
+    let nodes = if only_on_nodes.is_empty() { String::new() } else { format!("; accepted only by {}", only_on_nodes.join(", ")) };
+    format!("{} serviceAccount:{} {state}{nodes}", key.id, key.email)
 }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::Mutex, time::timeout};
 
 use crate::{
@@ -100,6 +100,14 @@ pub(crate) struct Usage {
     pub unreachable_nodes: Vec<String>,
 }
 
+/// What the running nodes have in their files, which can differ.
+pub(crate) struct AcceptedKeys<K> {
+    /// With the node ID.
+    pub by_node: Vec<(String, Vec<K>)>,
+    /// The nodes that did not say.
+    pub unknown_nodes: Vec<String>,
+}
+
 pub(crate) struct KeyLedger {
     broker: Arc<dyn Engine>,
     peers: Arc<Peers>,
@@ -133,6 +141,16 @@ impl KeyLedger {
     /// Call after the last request. If it fails, the stop counts as a crash.
     pub async fn stop(&self) {
         let _ = timeout(WRITE_TIMEOUT, self.update(true)).await;
+    }
+
+    /// Lets the nodes ask this one for its keys. `list` returns a JSON array.
+    pub fn share_accepted_keys(&self, list: impl Fn() -> serde_json::Value + Send + Sync + 'static) {
+        let _ = self.peers.accepted_keys.set(Box::new(list));
+    }
+
+    pub async fn accepted_keys<K: DeserializeOwned>(&self) -> Result<AcceptedKeys<K>, ConnectorError> {
+        let (replies, ..) = self.peers.poll_live::<Vec<K>>(&Query::AcceptedKeys).await?;
+        Ok(AcceptedKeys { by_node: replies.received, unknown_nodes: replies.unreachable })
     }
 
     pub async fn usage(&self) -> Result<Usage, ConnectorError> {

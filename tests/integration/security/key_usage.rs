@@ -19,7 +19,11 @@ use crate::{
 };
 
 for_every_backend!(every_kind_of_use_counts, the_last_use_survives_a_restart, a_crash_makes_no_key_look_unused);
-for_two_nodes!(a_rolling_restart_leaves_no_gap, nothing_is_unused_while_a_node_does_not_reply);
+for_two_nodes!(
+    a_rolling_restart_leaves_no_gap,
+    a_revoked_key_is_listed_while_any_node_accepts_it,
+    nothing_is_unused_while_a_node_does_not_reply
+);
 for_one_backend!(a_stream_counts_in_audit_mode_too);
 
 async fn usage(site: &Site, name: &str) -> Value {
@@ -115,6 +119,25 @@ async fn a_rolling_restart_leaves_no_gap(backend: Backend) {
         eventually("the nodes", SOON, async || is_complete(&site).await).await;
     }
     assert!(usage(&site, "nobody").await["unused_since"].as_u64().unwrap() < later);
+}
+
+async fn a_revoked_key_is_listed_while_any_node_accepts_it(backend: Backend) {
+    let mut site = Site::start(backend, &[]).await;
+    let (current, stale) = (site.security.path("keys.json"), site.security.path("stale.json"));
+    std::fs::copy(&current, &stale).unwrap();
+    let settings = [("AUTH_KEYS_FILE", stale.to_str().unwrap()), ("NODE_ID", "stale")];
+    site.fixture.nodes[0].spec.env.extend(settings.map(|(name, value)| (format!("CONNECTORS_GCP_{name}"), value.to_owned())));
+    restart_cleanly(&mut site, 0);
+
+    let id = &site.security.key("viewer").2;
+    assert_eq!(site.run(&format!("keys delete {id} --set AUTH_KEYS_FILE=keys.json")).0, 0);
+    let listed = || site.run_as("root", "keys usage").1;
+    let is_named = |line: &str| line.starts_with(id) && line.ends_with("; accepted only by stale");
+    eventually("the other node's key", SOON, async || listed().lines().any(is_named)).await;
+    assert_eq!(listed().matches("accepted only by").count(), 1);
+
+    std::fs::copy(&current, &stale).unwrap();
+    eventually("the revocation", SOON, async || !listed().contains(id)).await;
 }
 
 async fn nothing_is_unused_while_a_node_does_not_reply(backend: Backend) {
