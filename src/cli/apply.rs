@@ -83,6 +83,13 @@ pub(crate) enum ApplyError {
         .0.iter().map(|reference| format!("{reference}, which --prune would delete{NEXT_LINE}")).collect::<String>()
     )]
     BrokenReferences(Vec<String>),
+    #[error("{}", .0.about("cannot list the subscriptions of a topic that --prune would delete"))]
+    SubscriptionsUnknown(Failure),
+    #[error(
+        "{}nothing was changed; keep such a topic in the file, or first delete or detach those subscriptions",
+        .0.iter().map(|reference| format!("{reference}, which --prune would delete{NEXT_LINE}")).collect::<String>()
+    )]
+    OrphanedSubscriptions(Vec<String>),
     #[error("{}", .0.about("cannot look for policies that the file omits"))]
     PoliciesUnknown(Failure),
     #[error(
@@ -129,7 +136,7 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
             failure: failure.with_issuer_hint(),
             endpoint: apply.destination.target.endpoint.clone(),
         })?;
-        check_references(&plan)?;
+        check_references(&plan, &caller).await?;
         check_policies(&document, &plan, &apply.prune, &caller).await?;
         let mut out = std::io::stdout().lock();
         write!(out, "{plan}").and_then(|()| out.flush()).map_err(OutputError)?;
@@ -166,9 +173,14 @@ async fn check_deleted_topics(plan: &Plan, caller: &Remote) -> Result<(), ApplyE
     if replaced.is_empty() { Ok(()) } else { Err(ApplyError::DeletedTopics(replaced)) }
 }
 
-fn check_references(plan: &Plan) -> Result<(), ApplyError> {
+async fn check_references(plan: &Plan, caller: &Remote) -> Result<(), ApplyError> {
     let broken = plan.broken_references();
-    if broken.is_empty() { Ok(()) } else { Err(ApplyError::BrokenReferences(broken)) }
+    if !broken.is_empty() {
+        return Err(ApplyError::BrokenReferences(broken));
+    }
+
+    let orphaned = plan.orphaned_subscriptions(caller).await.map_err(ApplyError::SubscriptionsUnknown)?;
+    if orphaned.is_empty() { Ok(()) } else { Err(ApplyError::OrphanedSubscriptions(orphaned)) }
 }
 
 async fn check_policies(document: &Document, plan: &Plan, projects: &[String], caller: &Remote) -> Result<(), ApplyError> {

@@ -1,10 +1,11 @@
-//! Finds what `--prune` would delete although a resource of the file needs it.
+//! Finds what `--prune` would delete although a resource that stays needs it.
 
 use std::collections::BTreeSet;
 
+use futures::{StreamExt, stream};
 use serde_json::Value;
 
-use super::{Action, Kind, Plan, Resource, dead_letters::DEAD_LETTER_TOPIC};
+use super::{Action, Failure, Kind, Plan, Remote, Resource, dead_letters::DEAD_LETTER_TOPIC, plan::CONCURRENCY};
 
 /// The fields in which a resource names another, and what that is to it.
 const REFERENCES: [(Kind, &str, &str); 3] = [
@@ -28,6 +29,26 @@ impl Plan {
 
         let broken = self.references.iter().filter(|reference| deleted.contains(&reference.name));
         broken.map(|reference| reference.description.clone()).collect()
+    }
+
+    /// Describes each subscription, of any project, that the plan leaves without its topic.
+    pub(crate) async fn orphaned_subscriptions(&self, caller: &Remote) -> Result<Vec<String>, Failure> {
+        let deleted: BTreeSet<_> = self.deleted_subscriptions().into_iter().collect();
+        let topics = self.steps.iter().filter(|step| step.kind == Kind::Topic && step.action == Action::Delete);
+        let lists = stream::iter(topics)
+            .map(|step| async move { (&step.name, caller.list(&format!("{}/subscriptions", step.name), "subscriptions").await) });
+
+        let mut orphaned = Vec::new();
+        let mut lists = std::pin::pin!(lists.buffered(CONCURRENCY));
+        while let Some((topic, list)) = lists.next().await {
+            let names = match list {
+                Err(failure) if failure.is_not_found() => continue,
+                list => list?,
+            };
+            let staying = names.iter().filter_map(Value::as_str).filter(|name| !deleted.contains(*name));
+            orphaned.extend(staying.map(|name| format!("subscription {name} needs its topic {topic}")));
+        }
+        Ok(orphaned)
     }
 }
 

@@ -31,6 +31,7 @@ for_one_backend!(
     an_empty_file_gets_a_warning,
     prune_stops_at_a_policy_that_the_file_omits,
     prune_stops_at_a_resource_that_the_file_needs,
+    prune_stops_at_a_topic_that_another_project_reads,
     a_pause_stays_unless_the_file_names_its_label,
     a_file_is_read_from_standard_input,
     what_the_file_does_not_have_is_deleted_only_on_demand,
@@ -426,6 +427,23 @@ async fn a_deleted_topic_with_subscriptions_is_replaced_only_on_demand(backend: 
     assert_eq!(apply(&server, &api, "topics: [{name: projects/P/topics/other}]", &[]).0, Some(0));
     assert_eq!(apply(&server, &api, &file, &["--replace-deleted-topics"]).0, Some(0));
     api.publish_texts(&topic, &["a"]).await;
+}
+
+async fn prune_stops_at_a_topic_that_another_project_reads(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let (api, other) = (server.api().await, server.api().await);
+    let (topic, own) = api.pair().await;
+    let foreign = other.create_subscription("reader", &topic).await;
+
+    let file = "topics: [{name: projects/P/topics/kept}]";
+    let prune = ["--prune", api.project.as_str()];
+    let (code, _, error) = apply(&server, &api, file, &prune);
+    assert!(code == Some(1) && error.contains(&foreign) && !error.contains(&own), "{error}");
+    assert_eq!(api.get_subscription(&own).await.unwrap().topic, topic);
+
+    other.delete_subscription(&foreign).await;
+    assert_eq!(apply(&server, &api, file, &prune).0, Some(0));
+    assert_eq!(api.get_topic(&topic).await.unwrap_err().code, Code::NotFound);
 }
 
 async fn prune_replaces_a_deleted_topic_only_if_it_deletes_all_its_subscriptions(backend: Backend) {
