@@ -63,7 +63,7 @@ async fn only_those_who_may_list_a_subscription_learn_its_size(backend: Backend)
     for path in ["/api/v1/storage", "/api/v1/diagnosis", "/storage", "/"] {
         for (caller, is_listed) in [("viewer", true), ("publisher", false), ("rival", false)] {
             let (status, text) = site.get(caller, path).await;
-            let command = "landline subscriptions delete projects/p1/subscriptions/billing";
+            let command = "landline diagnose projects/p1/subscriptions/billing";
             assert_eq!((status, text.contains(command)), (200, is_listed), "{caller} {path}");
         }
     }

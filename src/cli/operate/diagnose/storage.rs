@@ -42,7 +42,8 @@ fn holder(holder: &ListedHolder) -> Vec<String> {
         lines.push(format!("    It shares messages with {others}, so removing it alone frees about {freed}."));
     }
 
-    lines.push(format!("    To free it: {}", holder.command));
+    let purpose = if holder.may_be_needed { "It may still have a consumer. To see why it is behind" } else { "To free it" };
+    lines.push(format!("    {purpose}: {}", holder.command));
     lines.extend(holder.warning.as_ref().map(|warning| format!("    {warning}")));
     lines
 }

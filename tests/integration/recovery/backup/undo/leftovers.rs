@@ -158,6 +158,7 @@ async fn the_largest_holders_are_listed_from_80_percent_and_on_request(backend: 
         assert_eq!((id(&leftover["name"]), &leftover["in_use"], &live["in_use"]), ("leftover", &json!(false), &json!(true)));
         assert!((599_000..610_000).contains(&leftover["frees_bytes"].as_u64().unwrap()) && live["frees_bytes"] == 0, "{text}");
         assert!(text.contains("shares messages with 1 other holder") && text.contains("last used at"), "{text}");
+        assert!(leftover["may_be_needed"] == true && !text.contains("subscriptions delete"), "{text}");
     }
 }
 
