@@ -22,6 +22,7 @@ use super::{
     exchange::{Failure, Request, Response},
     gate::{self, Notice},
     problem::{Problem, Reason},
+    redrive,
 };
 use crate::{
     admin::Admin,
@@ -46,7 +47,7 @@ const SWEPT_RECORDS: usize = 100;
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Completed {
     pub text: String,
-    /// The path of the page that shows the text.
+    /// The path of the page that shows the text. It is stored without its query, because a search can quote an encrypted message.
     pub page: String,
 }
 
@@ -171,7 +172,8 @@ fn outcome_of(response: &Response) -> Option<Outcome> {
     if let Some(Completed { text, page }) = extensions.get() {
         // The notice also has the link to an undo.
         let text = extensions.get::<Notice>().map_or(text, |notice| &notice.0);
-        return Some(Outcome::Completed(Completed { text: text.clone(), page: page.clone() }));
+        let path = page.split('?').next().unwrap_or_default();
+        return Some(Outcome::Completed(Completed { text: text.clone(), page: path.to_owned() }));
     }
 
     let failure = extensions.get::<Failure>().map(|failure| failure.text.as_str());
@@ -182,6 +184,7 @@ fn outcome_of(response: &Response) -> Option<Outcome> {
 async fn repeat(context: &Context, parts: Parts, outcome: Outcome) -> Response {
     let state = match outcome {
         Outcome::Completed(Completed { text, page }) => {
+            let page = if page.ends_with("/messages") { redrive::result_page(&page, &context.request) } else { page };
             return respond(context, format!("This form was already submitted. {text}"), &page);
         }
         Outcome::Running => "is still running or was interrupted.".to_owned(),

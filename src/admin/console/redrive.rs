@@ -147,7 +147,12 @@ async fn run(context: &Context, name: &SubscriptionName, form: &Form) -> Result<
         return Err(Failure::bad(done.text));
     }
     let path = names::path_of("subscriptions", name.as_str());
-    Ok(respond(context, done.text, &format!("{path}/messages?{}", query.encoded())))
+    Ok(respond(context, done.text, &result_page(&format!("{path}/messages"), &context.request)))
+}
+
+/// The page of messages at `path`, with the search of the form.
+pub fn result_page(path: &str, request: &Request) -> String {
+    format!("{path}?{}", MessageQuery::new(&request.form).encoded())
 }
 
 fn describe(result: &Redriven) -> String {
