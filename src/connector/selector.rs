@@ -57,10 +57,24 @@ impl Selector {
         self.contains.is_empty() && self.filter.is_none() && self.ordering_key.is_empty() && self.message_ids.is_empty()
     }
 
-    /// Applies the criteria that need neither the message ID nor a schema.
-    pub(super) fn may_match(&self, message: &EncodedMessage) -> bool {
+    /// Whether a message that was not selected could still match, because its data cannot be decrypted.
+    pub(super) fn is_undecided(&self, message_id: &str, message: &EncodedMessage) -> bool {
+        message.is_encrypted() && self.has_id(message_id) && self.matches_metadata(message)
+    }
+
+    pub(super) fn has_id(&self, message_id: &str) -> bool {
+        self.message_ids.is_empty() || self.message_ids.contains(message_id)
+    }
+
+    /// Applies the criteria that need only the parts of a message that are never encrypted.
+    pub(super) fn matches_metadata(&self, message: &EncodedMessage) -> bool {
         (self.ordering_key.is_empty() || self.has_ordering_key(message.ordering_key()))
             && self.filter.as_ref().is_none_or(|filter| filter.matches(message))
+    }
+
+    /// Applies the criteria that need neither the message ID nor a schema.
+    pub(super) fn may_match(&self, message: &EncodedMessage) -> bool {
+        self.matches_metadata(message)
             && (self.has_text(message) || message.attributes().any(|pair| pair == ("googclient_schemaencoding", "BINARY")))
     }
 

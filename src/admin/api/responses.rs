@@ -186,6 +186,9 @@ pub(crate) struct Messages<M = BacklogMessage> {
     /// The value of `from` for the next page.
     pub next: Option<u64>,
     pub scanned: usize,
+    /// The scanned messages that could match, but whose data the node cannot decrypt.
+    #[serde(default)]
+    pub unsearched: usize,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -238,6 +241,9 @@ pub(crate) enum TailEvent<M = Box<Message>> {
         message: M,
     },
     Skipped {
+        count: u64,
+    },
+    Unsearched {
         count: u64,
     },
     Unreachable {

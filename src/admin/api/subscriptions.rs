@@ -89,7 +89,7 @@ pub(super) async fn messages(
     for peeked in &found.messages {
         messages.push(message::peeked(&caller, peeked, &schedule).await);
     }
-    Ok(Sorted(Messages { messages, next: found.next, scanned: found.scanned }))
+    Ok(Sorted(Messages { messages, next: found.next, scanned: found.scanned, unsearched: found.unsearched }))
 }
 
 /// Unknown fields are rejected, because a misspelled criterion would select every message.

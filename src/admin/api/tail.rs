@@ -155,6 +155,9 @@ impl Feed {
         if batch.skipped > 0 {
             lines += &line(&TailEvent::Skipped { count: batch.skipped });
         }
+        if batch.unsearched > 0 {
+            lines += &line(&TailEvent::Unsearched { count: batch.unsearched });
+        }
         for node in batch.unreachable_nodes.iter().filter(|node| !self.unreachable_nodes.contains(node)) {
             lines += &line(&TailEvent::Unreachable { node: node.clone() });
         }

@@ -23,7 +23,7 @@ use crate::{
     connector::{
         encryption::key_of,
         operations::decode::Decoded,
-        peek::{Found, MAX_FOUND, PeekedMessage},
+        peek::{Found, MAX_FOUND, PeekedMessage, describe_unsearched},
         selector::{Criteria, Selector},
     },
     model::SubscriptionName,
@@ -55,6 +55,8 @@ struct Shown {
     ordering_key: String,
     attributes: Vec<(String, String)>,
     size: String,
+    /// Whether this node cannot decrypt the data.
+    lacks_key: bool,
     form: &'static str,
     data: String,
     is_cut: bool,
@@ -130,6 +132,8 @@ struct Messages {
     messages: Vec<Shown>,
     /// How many messages the search matches; empty without a search.
     matches: String,
+    /// Says that the search could not read every message.
+    unsearched: Option<String>,
     form: redrive_form::Form,
     formats: Vec<FormatLink>,
     offers_redrive: bool,
@@ -190,6 +194,7 @@ pub async fn show_page(
         problem: None,
         messages: Vec::new(),
         matches: String::new(),
+        unsearched: None,
         form,
         formats: formats.map(format_link).into(),
         offers_redrive: parameters.contains_key("redrive"),
@@ -223,8 +228,14 @@ pub async fn show_page(
     }
     let next = found.next.filter(|_| !is_alone).map(|next| format!("{search}&as={chosen}&from={next}"));
     if !page.query.is_empty() && !is_alone {
-        let start = if from == 0 { Matches::default().and(found) } else { Matches::default() };
-        page.matches = start.count(context, name, &selector, COUNT_TIME).await.map(|all| all.describe()).unwrap_or_default();
+        let on_page = Matches::default().and(found);
+        page.unsearched = on_page.warning();
+
+        let start = if from == 0 { on_page } else { Matches::default() };
+        if let Ok(all) = start.count(context, name, &selector, COUNT_TIME).await {
+            page.matches = all.describe();
+            page.unsearched = all.warning().or(page.unsearched.take());
+        }
     }
     Ok(render(status, &Messages { next, ..page }))
 }
@@ -233,7 +244,8 @@ pub async fn show_page(
 #[derive(Default)]
 pub struct Matches {
     pub found: u64,
-    scanned: u64,
+    searched: u64,
+    unsearched: u64,
     /// The latest publish time of a match.
     pub newest_ms: u64,
     is_complete: bool,
@@ -244,7 +256,8 @@ impl Matches {
     fn and(self, page: Found) -> Self {
         Self {
             found: self.found + page.messages.len() as u64,
-            scanned: self.scanned + page.scanned as u64,
+            searched: self.searched + (page.scanned - page.unsearched) as u64,
+            unsearched: self.unsearched + page.unsearched as u64,
             newest_ms: page.messages.iter().map(|peeked| peeked.publish_time_ms).fold(self.newest_ms, u64::max),
             is_complete: page.next.is_none(),
             next: page.next.unwrap_or_default(),
@@ -267,8 +280,14 @@ impl Matches {
         Ok(self)
     }
 
+    /// `None` if the search could read every message.
+    pub fn warning(&self) -> Option<String> {
+        (self.unsearched > 0).then(|| describe_unsearched(self.unsearched))
+    }
+
     pub fn describe(&self) -> String {
-        let (verb, messages) = (if self.found == 1 { "matches" } else { "match" }, format::count(self.scanned, "message"));
+        let noun = if self.unsearched > 0 { "readable message" } else { "message" };
+        let (verb, messages) = (if self.found == 1 { "matches" } else { "match" }, format::count(self.searched, noun));
         if self.is_complete {
             format!("{} of {messages} {verb}.", self.found)
         } else {
@@ -294,7 +313,8 @@ fn show(peeked: &PeekedMessage, decoded: Option<Decoded>, wanted: Option<Form>, 
         attempt: peeked.failures + 1,
         ordering_key: format::visible(message.ordering_key()),
         attributes: message.attribute_map().iter().map(|(key, value)| (format::visible(key), format::visible(value))).collect(),
-        size: format::size(message.data().len() as u64),
+        size: if message.is_encrypted() { "encrypted".into() } else { format::size(message.data().len() as u64) },
+        lacks_key: message.is_encrypted(),
         form,
         data: format::visible(&data),
         is_cut,

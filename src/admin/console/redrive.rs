@@ -78,6 +78,8 @@ struct Confirmation<'a> {
     cutoff_ms: u64,
     /// How many of the subscription's messages match the search.
     matches: String,
+    /// Says that the search could not read every message.
+    unsearched: Option<String>,
     messages: String,
     destination: String,
 }
@@ -183,16 +185,21 @@ async fn confirm(
     to: &Destination,
 ) -> Result<Response, Failure> {
     let present_ms = context.connector.engine().now_ms() + CLOCK_MARGIN_MS;
+    let mut unsearched = None;
     let (count, cutoff_ms, matches) = match form.scope.as_str() {
         "all" => (context.connector.resources.backlog(name).await?.undelivered_messages, present_ms, String::new()),
         "selected" => (form.selected.len() as u64, present_ms, String::new()),
         _ => {
             let matches = Matches::default().count(context, name, selector, COUNT_TIME).await?;
+            unsearched = matches.warning();
             (matches.found, matches.newest_ms, matches.describe())
         }
     };
     if count == 0 {
-        return Err(Failure::bad(format!("There are no messages to redrive. {matches}").trim_end().to_owned()));
+        return Err(Failure::bad(match unsearched {
+            Some(warning) => format!("Nothing was redriven. {matches} {warning}"),
+            None => format!("There are no messages to redrive. {matches}").trim_end().to_owned(),
+        }));
     }
 
     let destination = match to {
@@ -209,6 +216,7 @@ async fn confirm(
         count,
         cutoff_ms,
         matches,
+        unsearched,
         messages: format::count(count, "message"),
         destination,
     };

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     admin::responses::{BacklogMessage, Decoded, Message, Messages, TailEvent},
-    connector::peek::MAX_FOUND,
+    connector::peek::{MAX_FOUND, describe_unsearched},
 };
 
 /// The node sends a heartbeat much more often than this.
@@ -42,7 +42,7 @@ impl Operation for Peek {
     async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let ids = escape(&self.message_id.join(","));
         let path = format!("{}/messages?{}&message_id={ids}", self.common.path("subscriptions")?, self.selection.query());
-        let (mut next, mut printed) = (Some(0), 0);
+        let (mut next, mut printed, mut unsearched) = (Some(0), 0, 0);
         while let Some(from) = next.filter(|_| printed < self.limit) {
             let limit = (self.limit - printed).min(MAX_FOUND as u64);
             let page: Messages<Verbatim<BacklogMessage>> =
@@ -54,11 +54,17 @@ impl Operation for Peek {
                 printed += 1;
             }
             next = page.next;
+            unsearched += page.unsearched as u64;
         }
-        if printed == 0 {
+
+        if printed == 0 && unsearched == 0 {
             eprintln!("No messages found.");
         } else if next.is_some() {
             eprintln!("Stopped at --limit {printed}; there may be more messages.");
+        }
+        if unsearched > 0 {
+            eprintln!("{}", describe_unsearched(unsearched));
+            return Ok(Conclusion::Incomplete);
         }
         Ok(Conclusion::Success)
     }
@@ -122,6 +128,7 @@ impl Tail {
             TailEvent::Skipped { count } => {
                 eprintln!("Skipped {count} messages to keep up. Use --filter or --contains to select fewer.");
             }
+            TailEvent::Unsearched { count } => eprintln!("{}", describe_unsearched(count)),
             TailEvent::Unreachable { node } => eprintln!("Node {} did not reply; its messages may be missing.", printable(&node)),
             TailEvent::Heartbeat => {}
         }

@@ -99,7 +99,11 @@ impl Taps {
 
     fn may_match(&self, selector: &Selector, message: &EncodedMessage) -> bool {
         let encryption = self.encryption.get().filter(|_| message.is_encrypted());
-        selector.may_match(message) || encryption.is_some_and(|keys| selector.may_match(&keys.readable(message.clone())))
+        // The node of the tail may have a key that this node lacks.
+        let may_match = |readable: EncodedMessage| {
+            if readable.is_encrypted() { selector.matches_metadata(&readable) } else { selector.may_match(&readable) }
+        };
+        selector.may_match(message) || encryption.is_some_and(|keys| may_match(keys.readable(message.clone())))
     }
 
     /// Copies stored messages to the taps that want them. `recipient` is their single recipient, if they have one.

@@ -29,7 +29,7 @@ impl Operations {
     /// Whether a message meets the selector's criteria. The search text may be in the decoded data.
     pub(super) async fn selects(&self, selector: &Selector, message_id: &str, message: &EncodedMessage) -> bool {
         let has_decoded_text = |decoded: Decoded| decoded.json.is_ok_and(|json| selector.contains.occurs_in(&json));
-        (selector.message_ids.is_empty() || selector.message_ids.contains(message_id))
+        selector.has_id(message_id)
             && selector.may_match(message)
             && (selector.has_text(message) || self.decode_message(message).await.is_some_and(has_decoded_text))
     }

@@ -9,7 +9,7 @@ use crate::{
         engine::room::{Cost, Fetched, Room},
     },
     connector::{ConnectorError, selector::Selector},
-    model::{EncodedMessage, SubscriptionName},
+    model::{EncodedMessage, SubscriptionName, text::count},
 };
 
 /// Messages of one look, and their bytes: they are in memory together, and one may have 10 MB.
@@ -29,6 +29,11 @@ pub(in crate::connector) fn no_memory() -> ConnectorError {
     ConnectorError::Unavailable("the node has no memory to spare for reading these messages".into())
 }
 
+/// What the console and the commands say about [`Found::unsearched`].
+pub(crate) fn describe_unsearched(messages: u64) -> String {
+    format!("{} could not be searched, because the node lacks an encryption key.", count(messages, "message"))
+}
+
 /// One page of search results.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
@@ -36,6 +41,8 @@ pub(crate) struct Found {
     /// Where to continue, or `None` at the end of the backlog.
     pub next: Option<u64>,
     pub scanned: usize,
+    /// The scanned messages that could match, but whose data this node cannot decrypt.
+    pub unsearched: usize,
 }
 
 /// A message that was looked at.
@@ -89,6 +96,8 @@ impl Operations {
                     peeked.message = EncodedMessage::scan_system(peeked.message.wire().to_vec().into())?;
                     bytes += peeked.message.wire().len() as u64;
                     found.messages.push(peeked);
+                } else if selector.is_undecided(&peeked.message_id, &peeked.message) {
+                    found.unsearched += 1;
                 }
             }
             if found.messages.len() >= limit || bytes >= MAX_BYTES || began.elapsed() >= SEARCH_TIME {

@@ -384,7 +384,7 @@ impl Redrive {
         let readable = self.operations.resources.encryption.readable(stored);
         let lacks_key = key_of(readable.wire()).map(|key| format!("the message cannot be decrypted without {key}"));
         if !self.operations.selects(&self.selector, id, &readable).await {
-            return lacks_key.filter(|_| !self.selector.contains.is_empty()).map_or(Ok(None), Err);
+            return lacks_key.filter(|_| self.selector.is_undecided(id, &readable)).map_or(Ok(None), Err);
         }
         if let Some(reason) = lacks_key.filter(|_| matches!(self.to, Destination::Topic(_))) {
             return Err(reason);

@@ -57,6 +57,8 @@ pub(crate) struct TailPage {
     /// With their publish times and IDs, in that order.
     pub messages: Vec<(u64, u64, EncodedMessage)>,
     pub skipped: u64,
+    /// The messages that could match, but whose data this node cannot decrypt.
+    pub unsearched: u64,
     pub unreachable_nodes: Vec<String>,
 }
 
@@ -109,6 +111,8 @@ impl Tail {
                 let message = self.operations.resources.encryption.readable(EncodedMessage::scan_system(wire.into())?);
                 if self.operations.selects(&self.selector, &id.to_string(), &message).await {
                     page.messages.push((publish_time_ms, id, message));
+                } else if self.selector.is_undecided(&id.to_string(), &message) {
+                    page.unsearched += 1;
                 }
             }
         }

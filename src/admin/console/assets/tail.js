@@ -12,6 +12,7 @@ import { MAX_STREAMS, hasTurn, leaveTurns, onTurnChange, takeTurn } from "./tail
  * @property {number} size
  * @property {string} data In base64.
  * @property {string} [text]
+ * @property {string} [missing_key]
  * @property {{schema: string, json?: string, error?: string}} [decoded]
  */
 
@@ -33,7 +34,7 @@ const [list, state, count, problem, toggle, clear] = ["", "-state", "-count", "-
 let connection = null;
 /** @type {Message[]} */
 let pending = [];
-let [received, skipped] = [0, 0];
+let [received, skipped, unsearched] = [0, 0, 0];
 /** When the stream last showed that it works. Null unless a stream has started since the user last paused. @type {Date | null} */
 let heard = null;
 /** What the current stream lacks although it is live. */
@@ -77,11 +78,12 @@ function readable(message) {
 function render(message) {
   const header = element("header", "", element("b", "", message.message_id));
   if (message.ordering_key) header.append(element("span", "", `ordering key ${message.ordering_key}`));
-  header.append(element("small", "", `${message.publish_time} · ${message.size.toLocaleString("en")} B`));
+  const size = message.missing_key ? "encrypted" : `${message.size.toLocaleString("en")} B`;
+  header.append(element("small", "", `${message.publish_time} · ${size}`));
   const [format, text] = readable(message);
   const block = element("pre", format, text.slice(0, MAX_CHARACTERS));
   if (format === "json") highlight(block);
-  const body = element("div", "", block);
+  const body = element("div", "", message.missing_key ? element("p", "note", `Cannot decrypt without ${message.missing_key}`) : block);
   if (message.decoded) {
     const { schema, error } = message.decoded;
     body.append(element("p", "note", error ? `Cannot decode with ${schema}: ${error}` : `Decoded with ${schema}`));
@@ -97,6 +99,7 @@ function draw() {
   while (list.children.length > MAX_MESSAGES) list.lastChild.remove();
   const parts = [`${received.toLocaleString("en")} received`];
   if (skipped) parts.push(`${skipped.toLocaleString("en")} skipped to keep up`);
+  if (unsearched) parts.push(`${unsearched.toLocaleString("en")} could not be searched, because the node lacks an encryption key`);
   if (received > MAX_MESSAGES) parts.push(`showing the latest ${MAX_MESSAGES}`);
   count.textContent = parts.join(", ");
 }
@@ -128,6 +131,7 @@ function handle(event) {
 
   if (event.type === "unreachable") caveat = `Node ${event.node} did not respond. Messages published through it may be missing.`;
   if (event.type === "skipped") skipped += event.count;
+  if (event.type === "unsearched") unsearched += event.count;
   if (event.type === "message") {
     received += 1;
     if (pending.push(event.message) > MAX_MESSAGES) pending.shift();
@@ -229,7 +233,7 @@ onTurnChange(connect);
 document.addEventListener("visibilitychange", () => document.hidden || hasTurn() || resume());
 toggle.addEventListener("click", () => (connection ? pause() : resume()));
 clear.addEventListener("click", () => {
-  [pending, received, skipped] = [[], 0, 0];
+  [pending, received, skipped, unsearched] = [[], 0, 0, 0];
   list.replaceChildren();
 });
 addEventListener("pagehide", pause);
