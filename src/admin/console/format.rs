@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use askama::Template;
+
 pub(crate) use crate::model::text::count;
 
 /// A length of time, in its largest unit.
@@ -55,6 +57,22 @@ pub fn visible(text: &str) -> String {
     shown
 }
 
+#[derive(Template)]
+#[template(
+    ext = "html",
+    source = "{% for part in parts %}{% if loop.index % 2 == 0 %}<code>{{ part }}</code>{% else %}{{ part }}{% endif %}{% endfor %}"
+)]
+pub struct Prose {
+    /// Every second part is code.
+    parts: Vec<String>,
+}
+
+/// Escaped HTML for a text that commands print too, and that has its code in backticks.
+pub fn prose(text: &str) -> Prose {
+    let parts: Vec<_> = text.split('`').map(visible).collect();
+    Prose { parts: if parts.len().is_multiple_of(2) { vec![visible(text)] } else { parts } }
+}
+
 /// Bytes in rows of 16, with their offsets and what of them is ASCII.
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::new();
@@ -78,6 +96,12 @@ mod tests {
         assert_eq!([0.4, 61.0, 7200.0, 200_000.0].map(duration), ["0 s", "1 min", "2 h", "2 d"]);
         assert_eq!([10, 2048, 5 << 20, 3 << 30].map(size), ["10 B", "2.0 KiB", "5.0 MiB", "3.0 GiB"]);
         assert_eq!(time(1_660_319_789_732), "2022-08-12T15:56:29.732Z");
+    }
+
+    #[test]
+    fn backticks_become_code_and_nothing_else_becomes_markup() {
+        assert_eq!(prose("Run `a <b>` or `c`.").to_string(), "Run <code>a &#60;b&#62;</code> or <code>c</code>.");
+        assert_eq!(prose("<i>One ` stays").to_string(), "&#60;i&#62;One ` stays");
     }
 
     #[test]
