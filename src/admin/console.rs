@@ -16,6 +16,7 @@ mod flow;
 mod format;
 mod gate;
 mod json;
+mod keys;
 mod login;
 mod messages;
 mod names;

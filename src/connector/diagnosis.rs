@@ -195,7 +195,6 @@ struct Facts {
     topic: TopicState,
     has_undo: bool,
     is_topic_incomplete: bool,
-    /// Known only in the diagnosis of a single subscription.
     topic_key: KeyState,
     retains_audit_records: bool,
     controls: Controls,

@@ -12,7 +12,7 @@ use super::{
     broker,
     context::{BROKER_TIMEOUT, Context},
     exchange::{Failure, Frame, Response, render},
-    format,
+    format, keys,
     subscription_table::{self, Row},
     table::Table,
 };
@@ -129,14 +129,16 @@ impl Attention {
     fn new(context: &Context, survey: &Survey, items: &[Item]) -> Self {
         let count = |state: State| items.iter().filter(|item| survey.state(item) == state).count();
         let mut urgent: Vec<_> = items.iter().filter(|item| survey.state(item).needs_attention()).collect();
-        urgent.sort_by_cached_key(|item| (survey.state(item), item.backlog().oldest_ms.unwrap_or(u64::MAX)));
+        urgent.sort_by_cached_key(|item| {
+            (survey.state(item), !keys::lacks_key(survey, item), item.backlog().oldest_ms.unwrap_or(u64::MAX))
+        });
         let row = |item: &Item| Row::new(context, item.clone(), survey.status(item).cloned());
         let mut groups = Group::all(urgent.iter().copied().map(row));
 
         // Findings that differ only in a number must not displace another cause.
         groups.sort_by_key(|group| group.rank);
         groups.truncate(MOST_URGENT);
-        groups.sort_by_key(|group| group.first().state());
+        groups.sort_by_key(|group| (group.first().state(), !keys::lacks_key(survey, &group.first().item)));
 
         Self {
             errors: count(State::Error),
@@ -210,6 +212,8 @@ pub async fn page(context: Context) -> Result<Response, Failure> {
     let totals = totals.ok().and_then(Result::ok);
     // The page shows the risks with the broker's durability.
     findings.retain(|finding| finding.cause != causes::DURABILITY_AT_RISK.name);
+    findings.extend(keys::of_topics(&context));
+    findings.sort_by_key(|finding| (finding.severity, !keys::is_missing_key(&finding.cause)));
     let process = process::read();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |now| now.as_secs_f64());
     let metrics = connector.engine().metrics();

@@ -11,7 +11,7 @@ use super::{
     context::{Context, ResourcePath},
     exchange::{Failure, Frame, Response, render},
     flow::Diagram,
-    format,
+    format, keys,
     names::{self, Resource, Search},
     states::StateFilter,
     subscription_table,
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     admin::diagnosis::survey::Survey,
     connector::{
-        diagnosis::status::State,
+        diagnosis::{installation::NodeFinding, status::State, topic::is_unencrypted},
         encryption::KeyState,
         monitor::inventory::TopicSummary,
         observer::traffic::Flow,
@@ -33,7 +33,7 @@ use crate::{
 const COLUMNS: &[Column<Row>] = &[
     Column { id: "project", label: "Project", is_numeric: false, key: |row| Key::Text(row.topic.name.project()) },
     Column { id: "name", label: "Topic", is_numeric: false, key: |row| Key::Text(row.topic.name.id()) },
-    Column { id: "problems", label: "Need attention", is_numeric: false, key: |row| Key::Number(-(row.problems() as f64)) },
+    Column { id: "problems", label: "Need attention", is_numeric: false, key: |row| Key::Number(-row.urgency()) },
     Column { id: "backlog", label: "Backlog", is_numeric: true, key: |row| Key::Number(row.sums.backlog as f64) },
     Column {
         id: "subscriptions",
@@ -51,12 +51,16 @@ struct Sums {
     backlog: u64,
     errors: usize,
     warnings: usize,
+    lacks_key: bool,
 }
 
 struct Row {
     topic: Arc<TopicSummary>,
     sums: Sums,
     published: f64,
+    /// For its publishes, or for the messages of a subscription.
+    lacks_key: bool,
+    is_unencrypted: bool,
 }
 
 impl Row {
@@ -66,6 +70,10 @@ impl Row {
 
     fn problems(&self) -> usize {
         self.sums.errors + self.sums.warnings
+    }
+
+    fn urgency(&self) -> f64 {
+        if self.lacks_key { f64::MAX } else { self.problems() as f64 }
     }
 
     fn publish_rate(&self) -> String {
@@ -83,10 +91,17 @@ fn rows(context: &Context, survey: &Survey, search: &Search) -> Vec<Row> {
         sums.backlog += item.backlog().messages;
         sums.errors += usize::from(state == State::Error);
         sums.warnings += usize::from(state == State::Warning);
+        sums.lacks_key |= keys::lacks_key(survey, item);
     }
     let row = |topic: &Arc<TopicSummary>| {
         let sums = sums.get(&topic.incarnation).copied().unwrap_or_default();
-        Row { topic: topic.clone(), sums, published: context.rate(topic.incarnation, Flow::Published) }
+        Row {
+            topic: topic.clone(),
+            sums,
+            published: context.rate(topic.incarnation, Flow::Published),
+            lacks_key: sums.lacks_key || keys::finding_of(context, &topic.settings).is_some(),
+            is_unencrypted: is_unencrypted(&topic.settings, &context.connector.encryption),
+        }
     };
     context.topics().iter().filter(|topic| search.matches(topic.name.as_str(), &topic.keywords)).map(row).collect()
 }
@@ -113,6 +128,8 @@ pub async fn list(context: Context) -> Result<Response, Failure> {
 struct Page {
     frame: Frame,
     resource: Resource,
+    findings: Vec<NodeFinding>,
+    is_unencrypted: bool,
     publish_rate: String,
     counters: Vec<(&'static str, String)>,
     uncounted_nodes: Vec<String>,
@@ -143,9 +160,10 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
     let mut attached =
         context.subscriptions(|item| item.summary.topic_incarnation == topic.incarnation && !item.summary.is_detached);
     let subscriptions = attached.len();
+    let (stored, _) = context.connector.resources.read_stored_topic(&name).await?;
+    let findings = keys::of_topic(&context, &stored, &survey, &attached);
     let states = StateFilter::apply(&context, &resource.path, &survey, &mut attached)?;
     let table = subscription_table::table(&context, &resource.path, &context.request.query, &survey, attached).await;
-    let (stored, _) = context.connector.resources.read_stored_topic(&name).await?;
     let schema = topic.schema_settings.as_ref().map(|settings| {
         let text = if view.schema_deleted { "deleted".to_owned() } else { settings.schema.to_string() };
         (text, names::path_of("schemas", settings.schema.as_str()))
@@ -154,6 +172,8 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
     let page = Page {
         frame: context.frame("topics", name.id()),
         resource,
+        findings,
+        is_unencrypted: is_unencrypted(&stored, &context.connector.encryption),
         publish_rate: format::rate(context.rate(topic.incarnation, Flow::Published)),
         counters: counters(&totals, topic),
         uncounted_nodes: totals.missing_nodes,

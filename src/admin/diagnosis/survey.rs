@@ -21,6 +21,7 @@ use crate::{
             DeadLetterTopic, Reveal, TopicState,
             status::{Node, State, Status, Subject},
         },
+        encryption::KeyState,
         monitor::inventory::{Inventory, Item},
         observer::quotas::QuotaReport,
     },
@@ -229,12 +230,15 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
                 Some(stats) => {
                     let dead_letter_topic = summary.dead_letter.as_ref().and_then(|(name, _)| topics.get(name.as_str()));
                     let topic = topics.get(summary.topic.as_str());
+                    let attached_to = topic.filter(|topic| topic.incarnation == summary.topic_incarnation);
                     let subject = Subject {
                         subscription: summary.settings.clone(),
                         version: item.record_version,
                         retention_ms: summary.retention_ms,
                         topic: TopicState::of(&summary.settings, topic.map(|topic| topic.incarnation)),
                         is_topic_incomplete: topic.is_some_and(|topic| topic.is_incomplete),
+                        topic_key: attached_to
+                            .map_or(KeyState::Plain, |topic| connector.encryption.state_of(&topic.settings.key())),
                         dead_letter_topic: dead_letter_topic.map(|topic| DeadLetterTopic {
                             retention_ms: topic.retention_ms,
                             subscriptions: attached.get(&topic.incarnation).copied().unwrap_or_default(),

@@ -108,6 +108,7 @@ pub(crate) struct Subject {
     pub retention_ms: u64,
     pub topic: TopicState,
     pub is_topic_incomplete: bool,
+    pub topic_key: KeyState,
     pub dead_letter_topic: Option<DeadLetterTopic>,
     pub is_on_dead_letter_topic: bool,
     pub stats: QueueStats,
@@ -183,6 +184,7 @@ impl Diagnostics {
             retention_ms,
             topic,
             is_topic_incomplete,
+            topic_key,
             dead_letter_topic,
             is_on_dead_letter_topic,
             stats,
@@ -210,7 +212,7 @@ impl Diagnostics {
             scheduled,
             is_throttled,
             lost_messages: 0,
-            topic_key: KeyState::Plain,
+            topic_key,
             sample: Vec::new(),
             reports,
             connected: Consumers { consumers, nodes: Vec::new(), unreachable_nodes: observations.missing.clone() },
@@ -218,8 +220,12 @@ impl Diagnostics {
             reveal: Reveal::default(),
         };
         let is_lagging = facts.is_lagging();
+        let may_be_encrypted = facts.stats.undelivered_messages > 0 && self.resources.encryption.has_begun();
         let status = Status::of(&facts.diagnose());
+        let lacks_key = status.findings.iter().any(|problem| problem.cause.name == causes::ENCRYPTION_KEY_MISSING.name);
         let is_conclusive = match status.state {
+            // Only the messages show that a key version is missing, which would be the cause of the other findings.
+            State::Error | State::Warning if may_be_encrypted && !lacks_key => false,
             State::Error => true,
             // A node that missed the survey may reply to a query about one subscription.
             State::Warning if !observations.missing.is_empty() => false,

@@ -2,7 +2,10 @@
 
 use super::{ERROR, Finding, WARNING, causes, encryption};
 use crate::{
-    connector::{encryption::Encryption, resources::topics::StoredTopic},
+    connector::{
+        encryption::{Encryption, KeyState},
+        resources::topics::StoredTopic,
+    },
     model::labels::{Holder, INCOMPLETE_LABEL},
     rules::{expiry::ExpiryRule, misspelled_labels},
 };
@@ -32,7 +35,17 @@ pub(crate) fn findings(stored: &StoredTopic, keys: &Encryption) -> Vec<Finding> 
         evidence: warnings.iter().map(|warning| format!("On this topic, {warning}")).collect(),
     });
 
-    [incomplete, encryption::of_topic(&keys.state_of(&stored.key())), unchecked, misspelled].into_iter().flatten().collect()
+    [incomplete, key_finding(stored, keys), unchecked, misspelled].into_iter().flatten().collect()
+}
+
+/// The one of its [`findings`] that is about the topic's key.
+pub(crate) fn key_finding(stored: &StoredTopic, keys: &Encryption) -> Option<Finding> {
+    encryption::of_topic(&keys.state_of(&stored.key()))
+}
+
+/// Whether the topic has no key, although the node has keys.
+pub(crate) fn is_unencrypted(stored: &StoredTopic, keys: &Encryption) -> bool {
+    keys.is_configured() && keys.state_of(&stored.key()) == KeyState::Plain
 }
 
 /// `gaps` name the nodes whose use of the subscriptions is unknown.

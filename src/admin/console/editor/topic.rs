@@ -26,7 +26,8 @@ impl Editable for TopicView {
         let current = view.map(|view| &view.topic);
         let schema = current.and_then(|topic| topic.schema_settings.as_ref());
         let is_binary = schema.is_some_and(|settings| settings.encoding == Encoding::Binary);
-        let mut fields = vec![
+        let mut fields =
+            vec![
             Field::duration(
                 "message_retention_duration",
                 "Message retention",
@@ -34,6 +35,10 @@ impl Editable for TopicView {
             )
             .hint("Keeps messages for seeking, even after they are acknowledged. 10m to 31d, or empty.")
             .section("Retention"),
+            Field::text("kms_key_name", "Encryption key", current.map(|topic| topic.kms_key_name.clone()))
+                .hint("The full name of a key in ENCRYPTION_KEYS_FILE. Empty uses the default key, or else the topic's last key. \
+                       With neither, messages are stored in plain text.")
+                .section("Encryption"),
         ];
         let schema_fields = [
             Field::text("schema", "Schema", schema.map(|settings| settings.schema.to_string()))
@@ -79,6 +84,7 @@ impl Editable for TopicView {
         let draft = TopicDraft {
             name: name.to_owned(),
             labels: form.labels()?,
+            kms_key_name: form.text("kms_key_name").into(),
             message_retention: form.duration("message_retention_duration")?,
             schema_settings: schema.as_ref().map(|schema| SchemaDraft {
                 schema: schema.to_string(),

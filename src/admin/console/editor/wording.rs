@@ -51,6 +51,7 @@ impl Form {
                 Some((field, why.strip_prefix(field.label).unwrap_or(&why).trim_start().to_owned()))
             }
             ConnectorError::UnusableFunction { field, reason } => Some((self.field_for(field)?, reason.clone())),
+            ConnectorError::Key(why) => Some((self.field("kms_key_name")?, why.clone())),
             ConnectorError::Exists(id) => Some((self.field("id")?, format!("{id} already exists in this project"))),
             ConnectorError::Schema(_) | ConnectorError::IncompatibleRevision { .. } | ConnectorError::TooManyRevisions => {
                 Some((self.field("definition")?, cause.to_string()))
