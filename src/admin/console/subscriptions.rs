@@ -22,7 +22,7 @@ use crate::{
         diagnosis::{Diagnosis, Finding, status::Status},
         monitor::inventory::Item,
     },
-    model::{ExpirationPolicy, PushWrapper, Subscription, SubscriptionName, export::Export},
+    model::{ExpirationPolicy, PushWrapper, Subscription, SubscriptionName, export::Export, resource::MessageTransform},
 };
 
 /// Names and labels.
@@ -52,7 +52,7 @@ struct Page {
     uncounted_nodes: Vec<String>,
     settings: Vec<(&'static str, String)>,
     labels: Vec<(String, String)>,
-    transforms: Vec<(String, String)>,
+    transforms: Vec<MessageTransform>,
 }
 
 impl Page {
@@ -113,7 +113,7 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
         uncounted_nodes: totals.missing_nodes,
         settings: [export_settings(export), from_topic, settings(subscription, context.operator.is_some())].concat(),
         labels: subscription.labels.clone().into_iter().collect(),
-        transforms: subscription.message_transforms.iter().map(|t| (t.function_name.clone(), t.code.clone())).collect(),
+        transforms: subscription.message_transforms.clone(),
     };
     Ok(render(StatusCode::OK, &page))
 }

@@ -27,7 +27,7 @@ use crate::{
         operations::counters::Totals,
         resources::{deduplication::Deduplication, topics::StoredTopic},
     },
-    model::{SubscriptionName, Topic, TopicName},
+    model::{SubscriptionName, Topic, TopicName, resource::MessageTransform},
 };
 
 const COLUMNS: &[Column<Row>] = &[
@@ -144,7 +144,7 @@ struct Page {
     actions: Actions,
     settings: Vec<(&'static str, String)>,
     labels: Vec<(String, String)>,
-    transforms: Vec<(String, String)>,
+    transforms: Vec<MessageTransform>,
     schema: Option<(String, String)>,
 }
 
@@ -190,7 +190,7 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
         actions,
         settings: settings(&stored, context.connector.encryption.state_of(&stored.key())),
         labels: topic.labels.clone().into_iter().collect(),
-        transforms: topic.message_transforms.iter().map(|t| (t.function_name.clone(), t.code.clone())).collect(),
+        transforms: topic.message_transforms.clone(),
         schema,
     };
     Ok(render(StatusCode::OK, &page))
@@ -244,6 +244,8 @@ fn settings(stored: &StoredTopic, key: KeyState) -> Vec<(&'static str, String)> 
 
     if let Some(schema) = &topic.schema_settings {
         settings.push(("Encoding", format!("{:?}", schema.encoding)));
+        let pinned = [("First allowed revision", &schema.first_revision_id), ("Last allowed revision", &schema.last_revision_id)];
+        settings.extend(pinned.into_iter().filter(|(_, id)| !id.is_empty()).map(|(label, id)| (label, id.clone())));
     }
     settings
 }

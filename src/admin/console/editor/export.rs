@@ -96,7 +96,7 @@ fn bucket(form: &Form, stored: CloudStorage) -> Result<CloudStorage, Problem> {
     if format == 0 && write_metadata {
         return Err(form.invalid("file_format", "text files cannot have metadata"));
     }
-    let max_duration = form.duration("max_duration")?.map_or(0, |span| span.whole_ms());
+    let max_duration = form.nonzero("max_duration", form.duration("max_duration")?.map(|span| span.whole_ms()))?;
     Ok(CloudStorage {
         bucket: form.text("bucket").into(),
         filename_prefix: form.verbatim("filename_prefix").into(),

@@ -166,12 +166,20 @@ impl Form {
 
     /// Returns 0, which selects the default, if the field is empty.
     pub fn number(&self, name: &str) -> Result<i32, Problem> {
-        Ok(self.parse(name, "a whole number", |text| text.parse().ok())?.unwrap_or_default())
+        self.nonzero(name, self.parse(name, "a whole number", |text| text.parse().ok())?)
     }
 
     /// Returns 0, which means no limit, if the field is empty.
     pub fn limit(&self, name: &str) -> Result<i64, Problem> {
-        Ok(self.parse(name, "a whole number", |text| text.parse().ok())?.unwrap_or_default())
+        self.nonzero(name, self.parse(name, "a whole number", |text| text.parse().ok())?)
+    }
+
+    /// Returns 0 for an empty field. Rejects a 0 that the user has entered, because the API would replace it with a default.
+    pub fn nonzero<T: Default + PartialEq>(&self, name: &str, value: Option<T>) -> Result<T, Problem> {
+        if value == Some(T::default()) && self.field(name).is_some_and(Field::is_changed) {
+            return Err(self.invalid(name, "must not be 0. For the default, leave the field empty"));
+        }
+        Ok(value.unwrap_or_default())
     }
 
     pub fn duration(&self, name: &str) -> Result<Option<Span>, Problem> {
@@ -200,6 +208,10 @@ impl Form {
     }
 
     pub fn transforms(&self) -> Result<Vec<TransformDraft>, Problem> {
+        for index in self.fields.iter().filter_map(|field| field.name.strip_prefix("disabled_")) {
+            self.check_requires(&[&format!("disabled_{index}")], &format!("function_{index}"))?;
+        }
+
         let mut transforms = Vec::new();
         for index in self.filled_transforms() {
             let function_name = self.text(&format!("function_{index}")).to_owned();
@@ -219,7 +231,8 @@ impl Form {
 
     /// Rejects values in `dependents` that would be ignored because the field `name` is empty.
     pub fn check_requires(&self, dependents: &[&str], name: &str) -> Result<(), Problem> {
-        let is_entered = |field: &&Field| field.value != field.original && !field.value.trim().is_empty();
+        let is_default = |field: &Field| field.value.trim().is_empty() || field.options.first() == Some(&field.value.as_str());
+        let is_entered = |field: &&Field| field.value != field.original && !is_default(field);
         match (dependents.iter().filter_map(|name| self.field(name)).find(is_entered), self.field(name)) {
             (Some(dependent), Some(field)) if self.text(name).is_empty() => {
                 Err(self.invalid(&dependent.name, &format!("also set {}", field.label)))

@@ -209,8 +209,8 @@ fn draft(name: &SubscriptionName, form: &Form, current: Option<&Subscription>) -
 }
 
 fn push_config(form: &Form, current: Option<&Subscription>) -> Result<PushConfig, Problem> {
-    form.check_requires(&["service_account"], "push_endpoint")?;
     form.check_requires(&["audience"], "service_account")?;
+    form.check_requires(&["wrapper", "service_account", "audience"], "push_endpoint")?;
     let (endpoint, account) = (form.text("push_endpoint"), form.text("service_account"));
     if endpoint.is_empty() {
         return Ok(PushConfig::default());
