@@ -16,13 +16,14 @@ use crate::{
     audit::method,
     auth::Requirements,
     connector::{
-        ConnectorError, SeekBy, SeekTo,
+        ConnectorError, SeekBy, SeekTo, addressed,
         draft::{SnapshotDraft, Span},
+        resources::snapshots::StoredSnapshot,
     },
-    model::{SnapshotName, SubscriptionName},
+    model::{SnapshotName, Subscription, SubscriptionName},
 };
 
-/// The field in which a confirmation names the generation of its snapshot.
+/// The field in which a confirmation names the generation of its snapshot, or accepts a time.
 const CONFIRMED: &str = "confirmed";
 
 fn target<'a>(name: &'a SubscriptionName, form: &'static str) -> Target<'a> {
@@ -74,43 +75,80 @@ async fn destination(context: &Context, name: &SubscriptionName) -> Result<SeekT
     }
 }
 
-/// Asks before a seek to the snapshot of another subscription, which no undo reverses.
+/// Asks before a seek that can remove or duplicate messages unexpectedly. No undo reverses that.
 async fn question(context: &Context, name: &SubscriptionName) -> Result<Option<Response>, Problem> {
-    let is_script = !context.is_browser() && !once::has_token(&context.request);
-    if is_script || context.request.field("snapshot").trim().is_empty() {
+    if !context.is_browser() && !once::has_token(&context.request) {
         return Ok(None);
     }
-    let SeekTo::Snapshot(snapshot) = destination(context, name).await? else { return Ok(None) };
+    // The seek itself reports and records an invalid form.
+    let Ok(to) = destination(context, name).await else { return Ok(None) };
 
-    let (resources, snapshot) = (&context.connector.resources, SnapshotName::parse(&snapshot)?);
-    let (stored, _) =
-        resources.read_stored_snapshot(&snapshot).await.map_err(|error| explain_seek(error, name, snapshot.id()))?;
-    let topic_incarnation = resources.read_stored(name).await?.0.subscription.topic_incarnation;
-    let generation = stored.snapshot.incarnation.to_string();
-    if stored.is_of(name)
-        || stored.snapshot.topic_incarnation != topic_incarnation
-        || context.request.field(CONFIRMED) == generation
-    {
+    let resources = &context.connector.resources;
+    let subscription = resources.read_stored(name).await?.0.subscription;
+    let (snapshot, replays, answer) = match to {
+        SeekTo::Snapshot(snapshot) => {
+            let snapshot = SnapshotName::parse(&snapshot)?;
+            let (stored, _) =
+                resources.read_stored_snapshot(&snapshot).await.map_err(|error| explain_seek(error, name, snapshot.id()))?;
+            if stored.snapshot.topic_incarnation != subscription.topic_incarnation {
+                return Ok(None);
+            }
+            let generation = stored.snapshot.incarnation.to_string();
+            (Some(stored), true, generation)
+        }
+        SeekTo::Time(time) => (None, is_replay(context, &subscription, time).await, "yes".to_owned()),
+    };
+    if context.request.field(CONFIRMED) == answer {
         return Ok(None);
     }
 
+    let (title, button, mut paragraphs) = match snapshot.filter(|stored| !stored.is_of(name)) {
+        Some(foreign) => {
+            let paragraphs = describe_foreign(context, name, &foreign).await?;
+            ("Seek to another subscription's snapshot?", "Seek and remove messages", paragraphs)
+        }
+        None => ("Seek, although it can duplicate messages?", "Seek anyway", Vec::new()),
+    };
+
+    // The marker outlasts the record of an undo, but has neither a time nor a subscription.
+    let (broker, id) = (context.connector.engine().as_ref(), name.id());
+    if replays && addressed::is_marked(broker, &subscription.topic).await.map_err(ConnectorError::from)? {
+        paragraphs.push(format!(
+            "An undo, a restore or a redrive has added copies of messages to a subscription of this topic. If {id} received \
+             copies after the point that you seek to, the seek brings back the originals too, and delivers those messages twice."
+        ));
+    }
+    if paragraphs.is_empty() {
+        return Ok(None);
+    }
+
+    paragraphs.push(format!("This cannot be undone. To keep a way back, first create a snapshot of {id}."));
+    let mut question = Question::new(context, title, paragraphs, button, target(name, "seek").path());
+    question.fields.insert(CONFIRMED.into(), answer);
+    Ok(Some(question.page()))
+}
+
+/// Whether a seek to this time can bring acknowledged messages back.
+async fn is_replay(context: &Context, subscription: &Subscription, time: Span) -> bool {
+    let topic = context.connector.resources.topic(&subscription.topic).await;
+    let retains = subscription.retain_acked_messages || topic.is_ok_and(|entry| entry.topic.message_retention_ms.is_some());
+    retains && time.seconds < Span::from_ms(context.connector.engine().now_ms()).seconds
+}
+
+/// What a seek to the snapshot of another subscription removes.
+async fn describe_foreign(context: &Context, name: &SubscriptionName, stored: &StoredSnapshot) -> Result<Vec<String>, Problem> {
     context.inventory().await?;
-    let source =
-        snapshots::source_of(context, &stored).map_or_else(|| "another subscription".into(), |source| source.to_string());
-    let (id, backlog) = (name.id(), format::count(resources.backlog(name).await?.undelivered_messages, "unacknowledged message"));
-    let paragraphs = vec![
-        format!("The snapshot {} was taken of {source}, not of {id}.", snapshot.id()),
+    let source = snapshots::source_of(context, stored).map_or_else(|| "another subscription".into(), |source| source.to_string());
+    let backlog = context.connector.resources.backlog(name).await?.undelivered_messages;
+    let (id, backlog) = (name.id(), format::count(backlog, "unacknowledged message"));
+
+    Ok(vec![
+        format!("The snapshot {} was taken of {source}, not of {id}.", stored.snapshot.name.id()),
         format!(
             "The seek replaces the backlog of {id}, which has {backlog}. It permanently removes every message that the other \
              subscription had acknowledged or not received when the snapshot was taken."
         ),
-        format!("This cannot be undone. To keep a way back, first create a snapshot of {id}."),
-    ];
-
-    let title = "Seek to another subscription's snapshot?";
-    let mut question = Question::new(context, title, paragraphs, "Seek and remove messages", target(name, "seek").path());
-    question.fields.insert(CONFIRMED.into(), generation);
-    Ok(Some(question.page()))
+    ])
 }
 
 /// `snapshot` is what the user has entered.
