@@ -14,7 +14,7 @@ use crate::{
         resources::Resources,
         selector::{Criteria, Selector},
     },
-    model::{EncodedMessage, SubscriptionName, TopicName},
+    model::{EncodedMessage, Subscription, SubscriptionName, TopicName},
 };
 
 pub(crate) enum Source {
@@ -41,6 +41,7 @@ impl Source {
                 if subscription.detached {
                     return Err(ConnectorError::Detached(name.id().to_owned()));
                 }
+                check_topic(resources, subscription).await?;
                 Ok(TapScope {
                     topic: subscription.topic_incarnation,
                     queue: Some(subscription.incarnation),
@@ -48,6 +49,23 @@ impl Source {
                 })
             }
         }
+    }
+}
+
+/// Fails if the subscription can receive nothing more, because its topic was deleted.
+async fn check_topic(resources: &Resources, subscription: &Subscription) -> Result<(), ConnectorError> {
+    let (topic, incarnation) = (&subscription.topic, subscription.topic_incarnation);
+    if resources.topic(topic).await.is_ok_and(|entry| entry.topic.incarnation == incarnation) {
+        return Ok(());
+    }
+
+    // The cache can be behind the subscription.
+    match resources.read_stored_topic(topic).await {
+        Ok((stored, _)) if stored.topic.incarnation == incarnation => Ok(()),
+        Ok(_) | Err(ConnectorError::NotFound(_)) => {
+            Err(ConnectorError::Text(format!("The topic of {} was deleted, so it receives no messages.", subscription.name)))
+        }
+        Err(error) => Err(error),
     }
 }
 

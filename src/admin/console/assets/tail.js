@@ -35,7 +35,7 @@ let connection = null;
 /** @type {Message[]} */
 let pending = [];
 let [received, skipped, unsearched] = [0, 0, 0];
-/** When the stream last showed that it works. Null unless a stream has started since the user last paused. @type {Date | null} */
+/** When the stream last showed that it works. Null until a stream has started. @type {Date | null} */
 let heard = null;
 /** What the current stream lacks although it is live. */
 let caveat = "";
@@ -117,7 +117,7 @@ function showState(text, tone = "", reason = "") {
 function markGap(since) {
   const [from, to] = [since, new Date()].map((time) => time.toISOString().replace(/\.\d+/, ""));
   draw();
-  list.prepend(element("p", "notice warning", `The tail was interrupted. Messages published from ${from} to ${to} may be missing.`));
+  list.prepend(element("p", "notice warning", `The tail was paused or interrupted. Messages published from ${from} to ${to} may be missing.`));
 }
 
 /** @param {{type: string, message?: Message, count?: number, node?: string, error?: string}} event @returns {void} */
@@ -219,7 +219,6 @@ async function connect() {
 function pause() {
   disconnect();
   leaveTurns();
-  heard = null;
   showState("paused");
 }
 
