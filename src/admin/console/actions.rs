@@ -24,6 +24,9 @@ use crate::{
 const COLLECTIONS: [(&str, Kind); 4] =
     [("topics", Kind::Topic), ("subscriptions", Kind::Subscription), ("snapshots", Kind::Snapshot), ("schemas", Kind::Schema)];
 
+/// The field with the generation ID of the resource that the page showed.
+const GENERATION: &str = "generation";
+
 /// The last segment of each form's path, and its heading.
 const FORMS: [(&str, &str); 5] =
     [("publish", "Publish a test message"), ("snapshot", "Snapshot"), ("seek", "Seek"), ("purge", "Purge"), ("delete", "Delete")];
@@ -142,13 +145,15 @@ pub async fn submit(
     }
 }
 
-async fn check_current(context: &Context, target: &Target<'_>) -> Result<(), Problem> {
-    let (name, shown) = (target.name(), context.request.field("generation"));
+/// Rejects a form whose page showed an earlier resource with the same name, or an undo that is no longer possible.
+pub async fn check_current(context: &Context, target: &Target<'_>) -> Result<(), Problem> {
+    let (name, shown) = (target.name(), context.request.field(GENERATION));
     if !shown.is_empty() && identify(context, &name).await?.1 != shown {
         let id = target.id;
-        return Err(Problem::conflict(format!(
-            "Nothing was changed, because {id} was deleted and created again after you opened its page. Open the page again."
-        )));
+        let remedy =
+            if target.form == "publish" { "To publish to the new topic, submit it again." } else { "Open the page again." };
+        let text = format!("Nothing was changed, because {id} was deleted and created again after you opened its page. {remedy}");
+        return Err(Problem { field: GENERATION.into(), ..Problem::conflict(text) });
     }
 
     if !context.request.field("undoable").is_empty() && !Actions::of(context, &name, shown.to_owned()).await.is_undoable {
@@ -171,7 +176,12 @@ struct Page<'a> {
 }
 
 pub async fn show_again(context: &Context, target: &Target<'_>, problem: &Problem) -> Response {
-    let actions = Actions::of(context, &target.name(), context.request.field("generation").to_owned()).await;
+    // Opening the page again would discard the message.
+    let is_retargeted = target.form == "publish" && problem.field == GENERATION;
+    let current = if is_retargeted { identify(context, &target.name()).await.ok() } else { None };
+    let generation = current.map_or_else(|| context.request.field(GENERATION).to_owned(), |(_, generation)| generation);
+
+    let actions = Actions::of(context, &target.name(), generation).await;
     let page = Page {
         frame: context.frame(target.collection, target.id),
         resource: Resource::new(target.collection, target.project, target.id, "/action"),

@@ -4,6 +4,7 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
+    actions::{self, Target},
     context::{Context, ResourcePath},
     exchange::{Failure, Response, TEXT, see_other},
     gate, names,
@@ -137,6 +138,9 @@ pub async fn resume(Path((project, id)): ResourcePath, context: Context) -> Resu
 
 async fn set_paused(context: &Context, name: &SubscriptionName, is_paused: bool) -> Result<Response, Failure> {
     let action = if is_paused { "pause" } else { "resume" };
+    let target = Target { collection: "subscriptions", project: name.project(), id: name.id(), form: action };
+    actions::check_current(context, &target).await.map_err(|problem| problem.failure)?;
+
     let record = context.record((method::UPDATE_SUBSCRIPTION, action), name.as_str()).with_fields(&["labels".into()]);
     change(context, record, names::path_of("subscriptions", name.as_str()), async {
         context.connector.resources.set_paused(name, is_paused).await?;
