@@ -53,7 +53,7 @@ use axum::{
 
 use self::{
     context::Context,
-    exchange::{Failure, MAX_FORM_BYTES},
+    exchange::{Failure, MAX_FORM_BYTES, MAX_SIGN_IN_BYTES},
 };
 use super::{
     Admin,
@@ -123,11 +123,12 @@ pub(super) fn routes(admin: &Arc<Admin>) -> Router<Arc<Admin>> {
         .fallback(not_found)
         .layer(from_fn_with_state(admin.clone(), once::guard))
         .layer(from_fn_with_state(admin.clone(), gate::authenticate))
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
         .route("/login", get(login::respond).post(login::respond))
         .route("/login/start", get(sign_on::start))
         .route("/login/callback", get(sign_on::callback))
         .nest(concat!("/assets/", env!("CARGO_PKG_VERSION")), assets::routes())
-        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
+        .layer(DefaultBodyLimit::max(MAX_SIGN_IN_BYTES))
         .layer(from_fn_with_state(admin.console.clone(), gate::check_request))
 }
 

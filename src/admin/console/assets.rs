@@ -14,6 +14,7 @@ const STYLE: &str = "text/css; charset=utf-8";
 const FILES: &[(&str, &str, &str)] = &[
     ("/charts.js", SCRIPT, include_str!("assets/charts.js")),
     ("/console.js", SCRIPT, include_str!("assets/console.js")),
+    ("/drafts.js", SCRIPT, include_str!("assets/drafts.js")),
     ("/htmx.js", SCRIPT, include_str!("assets/htmx.min.js")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/messages.js", SCRIPT, include_str!("assets/messages.js")),

@@ -18,8 +18,10 @@ use crate::{
     model::access::PermissionSet,
 };
 
-/// Bytes of a form: a test message of some size.
-pub const MAX_FORM_BYTES: usize = 1024 * 1024;
+/// Bytes of a form. Its encoding can triple the size of a text, so this holds a test message of more than 1 MiB.
+pub const MAX_FORM_BYTES: usize = 4 * 1024 * 1024;
+/// Anyone can send the form of the sign-in page.
+pub const MAX_SIGN_IN_BYTES: usize = 256 * 1024;
 /// Time for a form to arrive.
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -63,7 +65,7 @@ impl<S: Send + Sync> FromRequest<S> for Request {
         let body = tokio::time::timeout(FORM_TIMEOUT, Bytes::from_request(http_request, state))
             .await
             .map_err(|_| Failure::new(StatusCode::REQUEST_TIMEOUT, "Timed out reading the form."))?
-            .map_err(|error| Failure::new(error.status(), format!("Cannot read the form (limit: {MAX_FORM_BYTES} bytes).")))?;
+            .map_err(|error| Failure::new(error.status(), "The form is too large or incomplete."))?;
         Ok(Self { method, query, form: pairs(&body), headers, peer: peer.address, secure })
     }
 }
@@ -118,6 +120,10 @@ impl Frame {
     /// What forms carry.
     pub fn csrf(&self) -> &str {
         self.operator.as_ref().and_then(|operator| operator.csrf.as_deref()).unwrap_or_default()
+    }
+
+    pub fn max_form_bytes(&self) -> usize {
+        MAX_FORM_BYTES
     }
 
     /// Part of the address of the pages' files.

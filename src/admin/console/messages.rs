@@ -145,6 +145,11 @@ struct Messages {
 }
 
 impl Messages {
+    /// This page, which may be the response to a form.
+    fn address(&self) -> String {
+        format!("{}/messages?redrive&{}&as={}&from={}", self.resource.path, self.query.encoded(), self.format_id, self.from)
+    }
+
     /// The selected messages that have no checkbox on this page.
     fn selected_elsewhere(&self) -> Vec<&String> {
         self.form.selected.iter().filter(|id| self.messages.iter().all(|message| message.id != **id)).collect()

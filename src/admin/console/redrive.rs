@@ -152,9 +152,9 @@ async fn run(context: &Context, name: &SubscriptionName, form: &Form) -> Result<
     Ok(respond(context, done.text, &result_page(&format!("{path}/messages"), &context.request)))
 }
 
-/// The page of messages at `path`, with the search of the form.
+/// The page of messages at `path`, with the search of the form. The fragment tells its script to clear the selection.
 pub fn result_page(path: &str, request: &Request) -> String {
-    format!("{path}?{}", MessageQuery::new(&request.form).encoded())
+    format!("{path}?{}#redriven", MessageQuery::new(&request.form).encoded())
 }
 
 fn describe(result: &Redriven) -> String {

@@ -1,4 +1,4 @@
-// The redrive form. A tab keeps its selection and its destination across pages, formats and searches, until they are confirmed.
+// The redrive form. A tab keeps its selection and its destination across pages, formats and searches, until a redrive has run.
 
 const PREFIX = "selected.";
 
@@ -61,6 +61,10 @@ function keepChoices(form) {
   addEventListener("pageshow", (event) => (isRejected && !event.persisted) || restore());
 }
 
-const [form, confirmation] = ["redrive", "confirmation"].map((id) => document.getElementById(id));
+if (location.hash === "#redriven") {
+  sessionStorage.removeItem(new URL("redrive", location.href).href);
+  history.replaceState(null, "", location.pathname + location.search);
+}
+
+const form = document.getElementById("redrive");
 if (form) keepChoices(form);
-confirmation?.addEventListener("submit", () => sessionStorage.removeItem(confirmation.action));
