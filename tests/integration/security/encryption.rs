@@ -1,5 +1,6 @@
 //! A topic's key encrypts its messages wherever they are stored, and every reader gets them back.
 
+mod console;
 mod keys;
 mod rotation;
 mod site;

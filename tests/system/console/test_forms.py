@@ -236,6 +236,9 @@ class Forms(unittest.TestCase):
             self.picture(self.anna, name)
             self.fill(self.anna, **{name: before})
 
+        self.submit(self.anna, "Save", dead_letter_topic="faulty", max_delivery_attempts="0")
+        self.assert_rejected("must not be 0", "max_delivery_attempts", max_delivery_attempts="0")
+
         for page, button, more, name, value, text in [
             (path, "Seek", {"sure": True}, "time", "yesterday", "must be a time"),
             (path, "Seek", {"sure": True}, "snapshot", "absent", "Snapshot: absent does not exist"),
@@ -268,6 +271,66 @@ class Forms(unittest.TestCase):
         self.open_action(self.anna, path, "Seek")
         self.submit(self.anna, "Seek", snapshot="of-behind", sure=True)
         self.assertEqual(len(self.pull("behind")), 8)
+
+    def test_a_seek_to_a_snapshot_after_an_undo_asks_first(self):
+        path = self.create("undone", messages=3)
+        self.call("PUT", "snapshots/of-undone", subscription="projects/shop/subscriptions/undone")
+        self.open_action(self.anna, path, "Purge")
+        self.submit(self.anna, "Purge", sure=True)
+        self.anna.get_by_role("status").get_by_role("link", name="Undo").click()
+        self.submit(self.anna, "Undo")
+
+        self.open_action(self.anna, path, "Seek")
+        self.submit(self.anna, "Seek", snapshot="of-undone", sure=True)
+        expect(self.anna.get_by_role("alert")).to_contain_text("delivers those messages twice")
+        self.assertEqual(len(self.pull("undone")), 3)
+        self.submit(self.anna, "Seek anyway")
+        self.assertEqual(len(self.pull("undone")), 6)
+
+    def test_a_stale_publish_and_a_stale_pause_leave_a_new_resource_alone(self):
+        path = self.create("replaced")
+        self.open_action(self.anna, "/topics/shop/replaced", "Publish")
+        self.ben.goto(path)
+        for kind in "subscriptions", "topics":
+            self.call("DELETE", f"{kind}/replaced")
+        self.create("replaced")
+
+        self.submit(self.anna, "Publish", data="typed")
+        self.submit(self.ben, "Pause delivery")
+        for page in self.anna, self.ben:
+            expect(page.get_by_role("alert")).to_contain_text("deleted and created again")
+        self.assertEqual(self.pull("replaced"), [])
+        self.submit(self.anna, "Publish")
+        self.assertEqual([item["data"] for item in self.pull("replaced")], [message("typed")["data"]])
+
+    def test_a_large_message_is_published_or_stays_in_its_form(self):
+        self.call("PUT", "/v1/projects/large/topics/large")
+        self.open_action(self.anna, "/topics/large/large", "Publish")
+        data, button = self.field(self.anna, "data"), self.anna.get_by_role("button", name="Publish")
+        data.fill(json.dumps(list(range(200)), separators=(",", ":")))
+        self.assertLessEqual(self.anna.evaluate("document.documentElement.scrollWidth"), 1200)
+
+        # Laying out megabytes of text would take most of the test's time.
+        enter = "(field, count) => { field.hidden = true; field.value = '€'.repeat(count) }"
+        data = self.anna.locator("[name=data]")
+        data.evaluate(enter, 500_000)
+        button.click()
+        expect(self.anna.get_by_role("alert")).to_contain_text("too large")
+        self.assertEqual(data.evaluate("field => field.value.length"), 500_000)
+
+        data.evaluate(enter, 120_000)
+        button.click()
+        expect(self.anna.get_by_role("status")).to_contain_text("Published message")
+
+    def test_a_page_shows_a_disabled_transform_and_pinned_revisions(self):
+        revision = self.call("POST", "schemas?schemaId=pinned", type="AVRO", definition=record("id"))["revisionId"]
+        settings = {"schema": "projects/shop/schemas/pinned", "encoding": "JSON", "lastRevisionId": revision}
+        transforms = [transform("active"), transform("idle") | {"disabled": True}]
+        self.call("PUT", "topics/pinned", schemaSettings=settings, messageTransforms=transforms)
+
+        self.anna.goto("/topics/shop/pinned")
+        expect(self.anna.locator("#settings summary")).to_have_text(["Transform active", "Transform idle disabled"])
+        expect(self.anna.locator("dt:text('Last allowed revision') + dd")).to_have_text(revision)
 
     def test_a_deletion_at_the_storage_quota_is_announced_as_final(self):
         project, path = "/v1/projects/full", "/subscriptions/full/holder"

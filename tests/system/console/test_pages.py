@@ -150,6 +150,79 @@ class Pages(unittest.TestCase):
             expect(anna.get_by_role("status")).to_contain_text(part)
         expect(anna.locator("article pre").last).to_have_text("Müller, who came later")
 
+    def sign_in_again(self, page: Page, button: str) -> None:
+        """Sends a form after its session has ended."""
+        page.wait_for_load_state()
+        page.context.clear_cookies()
+        click(page, "button", button)
+        page.wait_for_url("**/login?*")
+        page.get_by_label("Password").fill(PASSWORD)
+        click(page, "button", "Sign in")
+        expect(page.get_by_role("alert")).to_contain_text("has not been sent")
+
+    def test_forms_keep_their_input_through_a_sign_in(self):
+        self.create("typed")
+        anna = self.user("anna", "/topics/shop/typed")
+        anna.get_by_text("Publish a test message").click()
+        anna.get_by_label("Data").fill("two\nlines")
+        self.sign_in_again(anna, "Publish")
+        expect(anna.get_by_label("Data")).to_have_value("two\nlines")
+        picture(anna, "draft")
+        click(anna, "button", "Publish")
+        expect(anna.get_by_role("status")).to_contain_text("Published message")
+        anna.wait_for_load_state()
+        self.assertNotIn("lines", anna.evaluate("JSON.stringify(sessionStorage)"))
+
+        click(anna, "link", "Create subscription")
+        anna.get_by_label("ID", exact=True).fill("drafted")
+        anna.get_by_label("Exactly-once").check()
+        self.sign_in_again(anna, "Create")
+        click(anna, "button", "Create")
+
+        click(anna, "link", "Edit")
+        anna.get_by_label("Labels").fill("by=anna")
+        update = {"subscription": {"ackDeadlineSeconds": 77}, "updateMask": "ackDeadlineSeconds"}
+        self.nodes[1].call("PATCH", "subscriptions/drafted", update)
+        self.sign_in_again(anna, "Save")
+        click(anna, "button", "Save")
+        expect(anna.get_by_role("status")).to_contain_text("was updated")
+        saved = self.nodes[1].call("GET", "subscriptions/drafted")
+        self.assertTrue(saved["enableExactlyOnceDelivery"])
+        self.assertEqual((saved["labels"], saved["ackDeadlineSeconds"]), ({"by": "anna"}, 77))
+
+    def test_a_redrive_keeps_its_selection_and_search_through_a_sign_in(self):
+        self.create("chosen")
+        self.create("target")
+        self.publish("chosen", "apple", "pear", "plum")
+        anna = self.user("anna", "/subscriptions/shop/chosen/messages?redrive&q=pl")
+        anna.get_by_label("Destination topic").fill("target")
+        self.sign_in_again(anna, "Redrive messages")
+        expect(anna.get_by_label("All that match the search")).to_be_checked()
+
+        anna.get_by_label("Select message").last.check()
+        click(anna, "button", "Redrive messages")
+        self.sign_in_again(anna, "Redrive 1 message")
+        expect(anna.get_by_label("Those selected")).to_be_checked()
+        click(anna, "button", "Redrive messages")
+        click(anna, "button", "Redrive 1 message")
+        expect(anna.locator("article pre")).to_have_text(["apple"])
+        expect(anna.locator("#selected")).to_have_text("(0)")
+
+    def test_a_tail_marks_a_pause_and_stops_without_its_topic(self):
+        self.create("watched")
+        anna = self.user("anna", "/subscriptions/shop/watched/tail")
+        tails = [anna, self.tab(anna, "/topics/shop/watched/tail")]
+        for tail in tails:
+            expect(tail.locator("#tail-state")).to_have_text("live")
+        click(anna, "button", "Pause")
+        click(anna, "button", "Resume")
+        expect(anna.locator("#tail")).to_contain_text("may be missing")
+
+        self.nodes[1].call("DELETE", "topics/watched")
+        for tail in tails:
+            expect(tail.locator("#tail-state")).to_have_text("stopped")
+        expect(anna.get_by_role("alert")).to_contain_text("was deleted")
+
     def test_show_more_opens_no_other_message(self):
         self.create("large")
         self.publish("large", "a" * 5000, "b" * 5000)

@@ -127,6 +127,7 @@ class OnRedis(unittest.TestCase):
 
         self.check_new_sign_in(shop)
         self.check_forms(shop)
+        self.check_draft(shop)
         self.check_sign_out(shop)
         self.check_failed_attempts()
         self.assertNotIn(SECRET, self.nodes[0].output())
@@ -170,6 +171,20 @@ class OnRedis(unittest.TestCase):
         tab.goto(f"{self.urls[1]}/topics/shop/orders/edit")
         expect(tab.get_by_label("Labels")).to_have_value("first=1\nsecond=2")
         tab.close()
+
+    def check_draft(self, page: Page) -> None:
+        """A form keeps its input while the tab visits the provider."""
+        page.goto(f"{self.urls[0]}/topics/shop/orders")
+        page.get_by_text("Publish a test message").click()
+        page.get_by_label("Data").fill("a draft")
+        page.context.clear_cookies(name="landline_console")
+        page.get_by_role("button", name="Publish").click()
+        page.wait_for_url("**/login?*")
+        page.get_by_role("link", name="single sign-on").click()
+
+        expect(page.get_by_label("Data")).to_have_value("a draft")
+        page.get_by_role("button", name="Publish").click()
+        expect(page.get_by_role("status")).to_contain_text("Published message")
 
     def check_sign_out(self, page: Page) -> None:
         """It ends the session on every node, also for an open tail and for a copy of the cookie."""

@@ -57,6 +57,11 @@ async fn resources_are_created_edited_and_deleted(backend: Backend) {
         ("labels", "team", "key=value"),
         ("retain_acked_messages", "true", "yes or empty"),
         ("audience", "shop", "also set Service account"),
+        ("wrapper", "Unwrapped", "also set Push endpoint"),
+        ("disabled_0", "yes", "also set Function name"),
+        ("ack_deadline_seconds", "0", "must not be 0"),
+        ("message_retention_duration", "0s", "Message retention: must"),
+        ("expiration_policy", "0s", "Expire after inactivity: must"),
     ] {
         let (status, text) = console.post(&edit, &[(field, value), ("max_delivery_attempts", "9")]).await;
         assert!(status == StatusCode::BAD_REQUEST && text.contains(error), "{field}: {status} {text}");
