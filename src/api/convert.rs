@@ -20,7 +20,7 @@ mod snapshot;
 mod subscription;
 mod topic;
 
-pub use schema::{definition_draft, detail, schema};
+pub use schema::{definition_draft, detail, schema, schema_revision};
 pub use snapshot::{seek_target, snapshot, snapshot_draft};
 pub use subscription::{push_config, subscription, subscription_draft};
 pub use topic::{encoding, topic, topic_draft};

@@ -48,6 +48,12 @@ pub fn schema(view: SchemaView) -> pb::Schema {
     schema
 }
 
+/// The same under the name `SCHEMA@REVISION`, which Google gives a revision that was listed, added or asked for by its ID.
+pub fn schema_revision(view: SchemaView) -> pb::Schema {
+    let schema = schema(view);
+    pb::Schema { name: format!("{}@{}", schema.name, schema.revision_id), ..schema }
+}
+
 /// How much to show: what the caller asked for, or what the method shows otherwise.
 pub fn detail(view: i32, otherwise: Detail) -> Detail {
     match pb::SchemaView::try_from(view) {

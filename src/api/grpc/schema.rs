@@ -14,7 +14,7 @@ use crate::{
     auth::Requirements,
     broker::Kind,
     connector::{
-        Connector, ConnectorError, Page,
+        Connector, ConnectorError,
         schemas::{Detail, SchemaSpec, SchemaView, split_revision_name},
     },
 };
@@ -37,8 +37,8 @@ fn one(schema: Result<SchemaView, ConnectorError>) -> Answer<pb::Schema> {
     schema.map(|view| Response::new(convert::schema(view))).map_err(status_of)
 }
 
-fn several(page: Page<SchemaView>) -> (Vec<pb::Schema>, String) {
-    (page.items.into_iter().map(convert::schema).collect(), page.next_token)
+fn revision(schema: Result<SchemaView, ConnectorError>) -> Answer<pb::Schema> {
+    schema.map(|view| Response::new(convert::schema_revision(view))).map_err(status_of)
 }
 
 #[async_trait]
@@ -58,7 +58,8 @@ impl schema_service_server::SchemaService for SchemaService {
     async fn get_schema(&self, request: Request<pb::GetSchemaRequest>) -> Answer<pb::Schema> {
         let request = self.gate.admit(request).await?.0;
         let pb::GetSchemaRequest { name, view } = request.into_inner();
-        one(self.connector.resources.get_schema(&name, convert::detail(view, Detail::Full)).await)
+        let found = self.connector.resources.get_schema(&name, convert::detail(view, Detail::Full)).await;
+        if matches!(split_revision_name(&name), Ok((_, Some(_)))) { revision(found) } else { one(found) }
     }
 
     async fn list_schemas(&self, request: Request<pb::ListSchemasRequest>) -> Answer<pb::ListSchemasResponse> {
@@ -66,8 +67,8 @@ impl schema_service_server::SchemaService for SchemaService {
         let pb::ListSchemasRequest { parent, view, page_size, page_token } = request.into_inner();
         let (page, detail) = (convert::page(page_size, page_token), convert::detail(view, Detail::Basic));
         let page = self.connector.resources.list_schemas(&parent, &page, detail).await.map_err(status_of)?;
-        let (schemas, next_page_token) = several(page);
-        Ok(Response::new(pb::ListSchemasResponse { schemas, next_page_token }))
+        let schemas = page.items.into_iter().map(convert::schema).collect();
+        Ok(Response::new(pb::ListSchemasResponse { schemas, next_page_token: page.next_token }))
     }
 
     async fn list_schema_revisions(
@@ -78,16 +79,15 @@ impl schema_service_server::SchemaService for SchemaService {
         let pb::ListSchemaRevisionsRequest { name, view, page_size, page_token } = request.into_inner();
         let (page, detail) = (convert::page(page_size, page_token), convert::detail(view, Detail::Basic));
         let page = self.connector.resources.list_revisions(&convert::name(&name)?, &page, detail).await.map_err(status_of)?;
-        let (schemas, next_page_token) = several(page);
-        Ok(Response::new(pb::ListSchemaRevisionsResponse { schemas, next_page_token }))
+        let schemas = page.items.into_iter().map(convert::schema_revision).collect();
+        Ok(Response::new(pb::ListSchemaRevisionsResponse { schemas, next_page_token: page.next_token }))
     }
 
     async fn commit_schema(&self, request: Request<pb::CommitSchemaRequest>) -> Answer<pb::Schema> {
         let work = |request: Request<pb::CommitSchemaRequest>| async move {
             let pb::CommitSchemaRequest { name, schema } = request.into_inner();
             let draft = convert::definition_draft(schema.unwrap_or_default());
-            let view = self.connector.resources.commit_schema(&convert::name(&name)?, draft).await.map_err(status_of)?;
-            Ok(Response::new(convert::schema(view)))
+            revision(self.connector.resources.commit_schema(&convert::name(&name)?, draft).await)
         };
         self.gate.change(request, work).await
     }
@@ -98,7 +98,7 @@ impl schema_service_server::SchemaService for SchemaService {
             if revision_id.is_empty() {
                 return Err(status_of(ConnectorError::argument("revision_id", "it must be set")));
             }
-            one(self.connector.resources.rollback_schema(&convert::name(&name)?, &revision_id).await)
+            revision(self.connector.resources.rollback_schema(&convert::name(&name)?, &revision_id).await)
         };
         self.gate.change(request, work).await
     }

@@ -262,7 +262,15 @@ async fn revisions_come_go_and_bound_a_topic(backend: Backend) {
         let ids: Vec<_> = listed.iter().map(|s| s.revision_id.as_str()).collect();
         assert_eq!(ids, [&third, &second, &first].map(|s| s.revision_id.as_str()), "newest first");
         let get = |revision: &str| GetSchemaRequest { name: format!("{name}@{revision}"), view: 0 };
-        assert_eq!(api.ok(get(&second.revision_id)).await.definition, two.definition);
+        assert_eq!(api.ok(get(&second.revision_id)).await, second);
+        for revision in listed.iter().chain([&second, &third]) {
+            assert_eq!(revision.name, format!("{name}@{}", revision.revision_id));
+            assert_eq!(api.ok(GetSchemaRequest { name: revision.name.clone(), view: 0 }).await, *revision);
+        }
+        assert_eq!(
+            api.ok(GetSchemaRequest { name: name.clone(), view: 0 }).await,
+            Schema { name: name.clone(), ..third.clone() }
+        );
         assert_eq!(api.fails(get("00000000")).await, Code::NotFound);
 
         // Only a revision without the field `g` accepts this message.
@@ -281,7 +289,7 @@ async fn revisions_come_go_and_bound_a_topic(backend: Backend) {
         settings.last_revision_id = second.revision_id.clone();
         let topic = api.ok(topic).await.name;
         api.publish(&topic, [outdated(), message(r#"{"f":"x","g":1}"#)]).await;
-        api.ok(DeleteSchemaRevisionRequest { name: format!("{name}@{}", third.revision_id), ..Default::default() }).await;
+        api.ok(DeleteSchemaRevisionRequest { name: third.name.clone(), ..Default::default() }).await;
         assert_eq!(api.fails(get(&third.revision_id)).await, Code::NotFound);
         let none = RollbackSchemaRequest { name: name.clone(), revision_id: String::new() };
         assert_eq!(api.fails(none).await, Code::InvalidArgument);

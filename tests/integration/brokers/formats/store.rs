@@ -167,8 +167,17 @@ impl<S: Server> Store<S> {
 
     async fn check_resources(&self) {
         for (path, expected) in self.expected["resources"].as_object().unwrap() {
+            let mut expected = expected.clone();
+            // Older recordings list a revision under the plain name of its schema.
+            if path.contains(":listRevisions") {
+                for revision in expected["schemas"].as_array_mut().unwrap() {
+                    let schema = revision["name"].as_str().unwrap().split('@').next().unwrap();
+                    revision["name"] = format!("{schema}@{}", revision["revisionId"].as_str().unwrap()).into();
+                }
+            }
+
             let actual = self.call("GET", path, Value::Null).await.unwrap();
-            assert!(includes(&actual, expected), "{path}: {actual:#}\nexpected {expected:#}");
+            assert!(includes(&actual, &expected), "{path}: {actual:#}\nexpected {expected:#}");
         }
         for path in ["topics/avro:publish", "topics/proto:publish"] {
             // {"id":1} and [1]

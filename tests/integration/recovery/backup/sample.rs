@@ -153,6 +153,8 @@ fn includes(found: &Value, expected: &Value) -> bool {
     match (found, expected) {
         (_, Value::Object(fields)) => fields.iter().all(|(name, value)| includes(&found[name], value)),
         (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| includes(a, b)),
+        // Frozen files name a schema's revisions without their IDs, which are also in `revisionId`.
+        (Value::String(a), Value::String(b)) if b.contains("/schemas/") => a == b || a.starts_with(&format!("{b}@")),
         _ => found == expected,
     }
 }
