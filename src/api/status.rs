@@ -62,14 +62,13 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         | ConnectorError::SchemaEncoding
         | ConnectorError::Schema(_)
         | ConnectorError::SchemaViolation(_) => Code::InvalidArgument,
-        ConnectorError::NotFound(_) => Code::NotFound,
+        ConnectorError::NotFound(_) | ConnectorError::SchemaDeleted => Code::NotFound,
         ConnectorError::Exists(_) => Code::AlreadyExists,
         ConnectorError::Detached(_)
         | ConnectorError::NotPullable
         | ConnectorError::BacklogTooOld
         | ConnectorError::SnapshotOfOtherTopic { .. }
         | ConnectorError::SnapshotNeedsNewSubscription(_)
-        | ConnectorError::SchemaDeleted
         | ConnectorError::Key(_)
         | ConnectorError::LastRevision
         | ConnectorError::AckIds(_) => Code::FailedPrecondition,

@@ -329,8 +329,7 @@ async fn a_deleted_schema_stops_its_topics(backend: Backend) {
         assert_eq!(api.fails(GetSchemaRequest { name: schema.clone(), view: 0 }).await, Code::NotFound);
         let settings = api.get_topic(&topic).await.unwrap().schema_settings.unwrap();
         assert_eq!(settings.schema, "_deleted-schema_");
-        let refused = api.fails(publish_request(&topic, [message(r#"{"f":"x"}"#)])).await;
-        assert!([Code::FailedPrecondition, Code::InvalidArgument, Code::NotFound].contains(&refused), "{refused:?}");
+        assert_eq!(api.fails(publish_request(&topic, [message(r#"{"f":"x"}"#)])).await, Code::NotFound);
         let cleared = Topic { name: topic.clone(), ..Default::default() };
         api.ok(UpdateTopicRequest { topic: Some(cleared), update_mask: Some(mask(&["schema_settings"])) }).await;
         api.publish(&topic, [message("anything")]).await;

@@ -185,7 +185,7 @@ async fn a_changed_topic_is_in_force_on_the_other_node_at_once(backend: Backend)
         assert_eq!(there.fails(publish("anything")).await, Code::InvalidArgument, "round {round}");
         there.ok(publish(r#"{"a":1}"#)).await;
         here.ok(DeleteSchemaRequest { name: made.name }).await;
-        assert_eq!(there.fails(publish(r#"{"a":1}"#)).await, Code::FailedPrecondition, "round {round}");
+        assert_eq!(there.fails(publish(r#"{"a":1}"#)).await, Code::NotFound, "round {round}");
         update(None).await;
         there.ok(publish("anything")).await;
     }
