@@ -46,6 +46,8 @@ pub struct Client {
 }
 
 pub(super) fn kind_of(path: &str) -> RequestKind {
+    // REST ignores trailing slashes.
+    let path = path.trim_end_matches('/');
     if path.ends_with("/Publish") || path.ends_with(":publish") {
         RequestKind::Publish
     } else if ACK_METHODS.iter().any(|method| path.ends_with(method)) {

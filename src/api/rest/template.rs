@@ -141,9 +141,10 @@ pub struct Path<'p> {
 }
 
 impl<'p> Path<'p> {
-    /// Splits an encoded path. Leading slashes are one: base addresses with a slash at their end are common.
+    /// Splits an encoded path. Leading slashes are one: base addresses with a slash at their end are common. Trailing
+    /// slashes are ignored, as at Google.
     pub fn new(encoded: &'p str) -> Self {
-        Self { segments: encoded.trim_start_matches('/').split('/').collect() }
+        Self { segments: encoded.trim_matches('/').split('/').collect() }
     }
 }
 
@@ -213,7 +214,6 @@ mod tests {
         for path in ["/", "", "/v1", "/v2/projects/p/topics/t", "/v1/projects/p/topics/", "/v1/projects//topics/t"] {
             assert_eq!(values(TOPIC, path), None, "{path}");
         }
-        assert_eq!(values(TOPIC, "/v1/projects/p/topics/t/"), None);
         assert_eq!(values(TOPIC, "/v1/projects/p/topics/t/subscriptions"), None);
     }
 

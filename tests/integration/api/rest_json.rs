@@ -20,6 +20,7 @@ for_one_backend!(
     compressed_and_chunked_bodies_are_read,
     query_fields_work_in_both_spellings,
     a_tool_can_probe_a_topic,
+    a_path_may_end_in_a_slash,
     keep_alive_connections_serve_many_requests,
     answers_are_json_with_a_content_type,
     pages_of_listed_origins_may_call_and_no_others,
@@ -249,6 +250,24 @@ async fn a_tool_can_probe_a_topic(backend: Backend) {
     assert_eq!(get(api.address(), &path).await.success()["name"], api.topic("orders"));
     rest::json(api.address(), "POST", &publish, body).await.success();
     assert_eq!(rest::json(api.address(), "PUT", &path, json!({})).await.error_status(), "ALREADY_EXISTS");
+}
+
+/// R's client ends every path with a slash, also after a verb.
+async fn a_path_may_end_in_a_slash(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api_over(Transport::Rest).await;
+    let (topic, subscription) = (api.topic("orders"), api.subscription("billing"));
+    let call = async |method, path: &str, body| rest::json(api.address(), method, &format!("/v1/{path}/"), body).await.success();
+
+    assert_eq!(call("PUT", &topic, json!({})).await["name"], topic);
+    call("PUT", &subscription, json!({ "topic": topic })).await;
+    call("POST", &format!("{topic}:publish"), json!({ "messages": [{ "data": "eA==" }] })).await;
+    let pulled = call("POST", &format!("{subscription}:pull"), json!({ "maxMessages": 1 })).await;
+    assert_eq!(pulled["receivedMessages"][0]["message"]["data"], "eA==");
+
+    let topics = format!("/v1/{}/topics/", api.parent());
+    assert_eq!(send(api.address(), "DELETE", &topics, &[], "").await.status, 404);
+    assert_eq!(get(api.address(), &format!("{topics}?pageSize=1")).await.success()["topics"][0]["name"], topic);
 }
 
 /// One connection, many requests, also after errors and with bodies that nobody asked for.
