@@ -242,7 +242,8 @@ impl Endpoint {
         let failed = Failed::new;
         let internal = |why: String| failed(PushAnswer::Internal, why);
         let unreadable = || internal(format!("the stored message {} can't be read", leased.token.sequence));
-        let (mut headers, body) = request::build(subscription, &leased).ok_or_else(unreadable)?;
+        let (mut headers, body) =
+            request::build(subscription, &leased, self.connector.config().emulator).ok_or_else(unreadable)?;
         drop(leased);
         match outside.issuer.bearer_token(subscription).await {
             Ok(Some(token)) => _ = headers.insert(header::AUTHORIZATION, token),

@@ -40,7 +40,9 @@ pub fn acknowledges(status: u16) -> bool {
 }
 
 /// Body and headers for one delivery; `None` when the stored message can't be read.
-pub fn build(subscription: &Subscription, leased: &Leased) -> Option<(HeaderMap, Vec<u8>)> {
+///
+/// Google's service omits empty data from a wrapped message, but its emulator does not.
+pub fn build(subscription: &Subscription, leased: &Leased, is_emulator: bool) -> Option<(HeaderMap, Vec<u8>)> {
     let (id, time_ms) = EncodedMessage::sealed(&leased.message)?;
     let message = EncodedMessage::scan_system(leased.message.clone()).ok()?;
     let time = rfc3339(time_ms);
@@ -58,7 +60,8 @@ pub fn build(subscription: &Subscription, leased: &Leased) -> Option<(HeaderMap,
             if trigger::expects_cloud_events(&subscription.push_config.endpoint) {
                 cloud_event_headers(&mut headers, subscription, id, &time)?;
             }
-            Some((headers, wrap(subscription.name.as_str(), &message, id, &time, leased.delivery_attempt).ok()?))
+            let has_data = is_emulator || !message.data().is_empty();
+            Some((headers, wrap(subscription.name.as_str(), &message, has_data, id, &time, leased.delivery_attempt).ok()?))
         }
     }
 }
@@ -66,7 +69,14 @@ pub fn build(subscription: &Subscription, leased: &Leased) -> Option<(HeaderMap,
 /// The JSON body. The ID and the time have both spellings, as in Google's.
 ///
 /// Written by hand, so that the data is encoded in place and not searched for characters to escape.
-fn wrap(subscription: &str, message: &EncodedMessage, id: &str, time: &str, attempt: u32) -> serde_json::Result<Vec<u8>> {
+fn wrap(
+    subscription: &str,
+    message: &EncodedMessage,
+    has_data: bool,
+    id: &str,
+    time: &str,
+    attempt: u32,
+) -> serde_json::Result<Vec<u8>> {
     fn field(body: &mut Vec<u8>, prefix: &str, value: &(impl Serialize + ?Sized)) -> serde_json::Result<()> {
         body.extend_from_slice(prefix.as_bytes());
         serde_json::to_writer(body, value)
@@ -78,11 +88,13 @@ fn wrap(subscription: &str, message: &EncodedMessage, id: &str, time: &str, atte
     if !attributes.is_empty() {
         json.extend([r#""attributes":"#, &serde_json::to_string(&attributes)?, ","]);
     }
-    json.push_str(r#""data":""#);
-    STANDARD.encode_string(message.data(), &mut json);
-    json.push('"');
+    if has_data {
+        json.push_str(r#""data":""#);
+        STANDARD.encode_string(message.data(), &mut json);
+        json.push_str(r#"","#);
+    }
     let mut body = json.into_bytes();
-    field(&mut body, r#","messageId":"#, id)?;
+    field(&mut body, r#""messageId":"#, id)?;
     field(&mut body, r#","message_id":"#, id)?;
     if !message.ordering_key().is_empty() {
         field(&mut body, r#","orderingKey":"#, message.ordering_key())?;
@@ -153,17 +165,18 @@ mod tests {
 
     #[test]
     fn a_wrapped_message_escapes_its_text_and_omits_empty_fields() {
-        let body = |message, attempt| String::from_utf8(wrap("s", &message, "7", "t", attempt).unwrap()).unwrap();
+        let body =
+            |message, has_data, attempt| String::from_utf8(wrap("s", &message, has_data, "7", "t", attempt).unwrap()).unwrap();
         assert_eq!(
-            body(EncodedMessage::encode(b"\xff?", [("b", "\n"), ("a\"", "é")], "k\\"), 2),
+            body(EncodedMessage::encode(b"\xff?", [("b", "\n"), ("a\"", "é")], "k\\"), true, 2),
             concat!(
                 r#"{"message":{"attributes":{"a\"":"é","b":"\n"},"data":"/z8=","messageId":"7","message_id":"7","#,
                 r#""orderingKey":"k\\","publishTime":"t","publish_time":"t"},"subscription":"s","deliveryAttempt":2}"#
             )
         );
         assert_eq!(
-            body(EncodedMessage::encode(b"", [], ""), 0),
-            r#"{"message":{"data":"","messageId":"7","message_id":"7","publishTime":"t","publish_time":"t"},"subscription":"s"}"#
+            body(EncodedMessage::encode(b"", [], ""), false, 0),
+            r#"{"message":{"messageId":"7","message_id":"7","publishTime":"t","publish_time":"t"},"subscription":"s"}"#
         );
     }
 

@@ -447,6 +447,17 @@ async fn an_empty_request_keeps_the_ack_deadline_of_its_stream() {
 }
 
 #[tokio::test]
+async fn a_push_has_empty_data_as_in_googles_emulator() {
+    let (emulator, sink) = (Emulator::start(), Sink::start().await);
+    let api = emulator.api().await;
+    let config = pubsub::PushConfig { push_endpoint: sink.url("/"), ..Default::default() };
+    let (topic, _) = api.pair_with(|s| s.push_config = Some(config)).await;
+
+    api.publish(&topic, [message("").attribute("only", "this")]).await;
+    assert_eq!(sink.next().await.json()["message"]["data"], "");
+}
+
+#[tokio::test]
 async fn push_follows_the_clock_but_its_tokens_do_not() {
     let (emulator, sink) = (Emulator::start(), Sink::start().await);
     let api = emulator.api().await;

@@ -92,7 +92,7 @@ async fn a_backlog_is_pushed_once_with_batched_broker_calls(backend: Backend) {
 }
 
 /// A push is a JSON POST with base64 data, and the message ID and publish time in both camelCase and snake_case; an unset
-/// `orderingKey` or `deliveryAttempt` is omitted.
+/// `data`, `orderingKey` or `deliveryAttempt` is omitted.
 async fn a_wrapped_push_has_the_documented_body(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     for api in fixture.apis().await {
@@ -113,9 +113,10 @@ async fn a_wrapped_push_has_the_documented_body(backend: Backend) {
         assert_eq!(body["publishTime"], body["publish_time"]);
         assert_eq!(json["subscription"], subscription);
         assert_eq!(json.get("deliveryAttempt"), None);
-        api.publish(&topic, [message("plain")]).await;
+        api.publish(&topic, [message("").attribute("only", "this")]).await;
         let json = sink.next().await.json();
-        assert_eq!(json["message"].get("orderingKey"), None);
+        assert_eq!(json["message"]["attributes"]["only"], "this");
+        assert_eq!((json["message"].get("orderingKey"), json["message"].get("data")), (None, None));
     }
 }
 
