@@ -71,6 +71,11 @@ impl Filter {
         parser::parse(text)
     }
 
+    /// The text in its stored form, which has quotes around every key that is not ASCII.
+    pub(crate) fn stored_form(text: &str) -> Result<String, FilterError> {
+        parser::with_quoted_keys(text)
+    }
+
     /// True when the subscription takes the message. Of a repeated attribute key the last value counts.
     pub fn matches(&self, message: &EncodedMessage) -> bool {
         self.matches_attributes(message.attributes())

@@ -62,7 +62,7 @@ pub fn push_config(config: Option<pb::PushConfig>) -> PushConfig {
 
 /// A subscription as callers see it, defaults filled in.
 pub fn subscription(view: SubscriptionView) -> pb::Subscription {
-    let SubscriptionView { subscription, topic, export, fault, exact_durations: exact } = view;
+    let SubscriptionView { subscription, topic, export, fault, exact_durations: exact, written_filter } = view;
     let of_topic = topic.as_ref().map(|topic| topic.exact_durations).unwrap_or_default();
 
     let mut shown = pb::Subscription {
@@ -75,7 +75,7 @@ pub fn subscription(view: SubscriptionView) -> pb::Subscription {
         labels: subscription.labels,
         enable_message_ordering: subscription.enable_message_ordering,
         expiration_policy: Some(expiration_policy(subscription.expiration_policy)),
-        filter: subscription.filter,
+        filter: written_filter.unwrap_or(subscription.filter),
         dead_letter_policy: subscription.dead_letter_policy.map(|policy| pb::DeadLetterPolicy {
             dead_letter_topic: policy.dead_letter_topic.map(|name| name.to_string()).unwrap_or_default(),
             max_delivery_attempts: policy.max_delivery_attempts as i32,

@@ -51,6 +51,7 @@ pub struct SubscriptionView {
     /// Why the export does not work.
     pub(crate) fault: Option<Fault>,
     pub(crate) exact_durations: ExactDurations,
+    pub(crate) written_filter: Option<String>,
 }
 
 /// What the engine itself acts on.
@@ -93,7 +94,8 @@ impl Resources {
         if draft.ack_deadline_seconds == 0 {
             subscription.ack_deadline_seconds = subscription.ack_deadline_seconds.max(export::min_ack_deadline_seconds(&export));
         }
-        let mut stored = Stored { exact_durations, ..Stored::new(subscription, export) };
+        let written_filter = (draft.filter != subscription.filter).then(|| draft.filter.clone());
+        let mut stored = Stored { exact_durations, written_filter, ..Stored::new(subscription, export) };
         self.check_combination(&stored)?;
         self.check_controls(&Labels::new(), &stored.subscription.labels)?;
         let (parent, _) = self.read_topic(&topic).await?;
@@ -208,11 +210,13 @@ impl Resources {
     }
 
     async fn view(&self, stored: Stored) -> Result<SubscriptionView, ConnectorError> {
-        let Stored { subscription, export, exact_durations, .. } = stored;
+        let Stored { subscription, export, exact_durations, written_filter, .. } = stored;
+        // An undo can give the record another filter.
+        let written_filter = written_filter.filter(|text| validate::filter(text).is_ok_and(|form| form == subscription.filter));
         let fault = if export.is_none() { None } else { self.export_status(&subscription).await?.fault };
         let topic = self.catalog.topic(&subscription.topic).await?;
         let topic = topic.filter(|topic| topic.topic.incarnation == subscription.topic_incarnation);
-        Ok(SubscriptionView { subscription, topic, export, fault, exact_durations })
+        Ok(SubscriptionView { subscription, topic, export, fault, exact_durations, written_filter })
     }
 
     /// Lists the subscriptions of a project, `projects/{id}`, by name.

@@ -149,12 +149,12 @@ pub fn expiration(given: Option<Option<Span>>) -> Result<ExpirationPolicy, Conne
     Ok(ExpirationPolicy::After { seconds: ttl.seconds, nanos: ttl.nanos })
 }
 
-/// The filter: empty, or at most 256 bytes in the filter language.
+/// The filter in its stored form: empty, or at most 256 bytes in the filter language.
 pub fn filter(text: &str) -> Result<String, ConnectorError> {
-    if !text.is_empty() {
-        Filter::parse(text).map_err(|e| ConnectorError::argument("filter", e.to_string().trim_end_matches('.')))?;
+    if text.is_empty() {
+        return Ok(String::new());
     }
-    Ok(text.to_owned())
+    Filter::stored_form(text).map_err(|e| ConnectorError::argument("filter", e.to_string().trim_end_matches('.')))
 }
 
 /// The retry policy: both halves 0 to 600 s, 10 s and 600 s where one is missing, the minimum not above the maximum.

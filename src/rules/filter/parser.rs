@@ -1,5 +1,7 @@
 //! Text to postfix steps, with an explicit stack: nesting costs no call depth.
 
+use std::ops::Range;
+
 use super::{Condition, Expected, Filter, FilterError, Found, Step, Test, string};
 use crate::model::limits::MAX_FILTER_BYTES;
 
@@ -13,10 +15,24 @@ struct Level {
 }
 
 pub(super) fn parse(text: &str) -> Result<Filter, FilterError> {
+    read_filter(text).map(|(filter, _)| filter)
+}
+
+pub(super) fn with_quoted_keys(text: &str) -> Result<String, FilterError> {
+    let mut quoted = text.to_owned();
+    for key in read_filter(text)?.1.into_iter().rev() {
+        quoted.insert(key.end, '"');
+        quoted.insert(key.start, '"');
+    }
+    if quoted.len() > MAX_FILTER_BYTES { Err(FilterError::TooLong { bytes: quoted.len() }) } else { Ok(quoted) }
+}
+
+/// Also returns where the text has unquoted keys that are not ASCII.
+fn read_filter(text: &str) -> Result<(Filter, Vec<Range<usize>>), FilterError> {
     if text.len() > MAX_FILTER_BYTES {
         return Err(FilterError::TooLong { bytes: text.len() });
     }
-    let mut cursor = Cursor { text, at: 0 };
+    let mut cursor = Cursor { text, at: 0, non_ascii_keys: Vec::new() };
     let mut filter = Filter { tests: Vec::new(), steps: Vec::new() };
     let mut outer: Vec<Level> = Vec::new();
     let mut level = Level::default();
@@ -39,7 +55,7 @@ pub(super) fn parse(text: &str) -> Result<Filter, FilterError> {
                 let inner = std::mem::replace(&mut level, outer.pop().unwrap_or_default());
                 complete(&mut filter.steps, inner.negated, level.joiner);
             } else if cursor.rest().is_empty() && outer.is_empty() {
-                return Ok(filter);
+                return Ok((filter, cursor.non_ascii_keys));
             } else {
                 level.joiner = Some(read_joiner(&mut cursor, level.joiner, outer.is_empty())?);
                 break;
@@ -113,13 +129,16 @@ fn read_key(cursor: &mut Cursor<'_>) -> Result<String, FilterError> {
     if cursor.peek() == Some('"') {
         return string::read(cursor);
     }
-    let length = cursor.rest().bytes().take_while(|b| is_word_byte(*b) || *b == b'-').count();
-    if length == 0 {
+    let key = cursor.rest().split(|c: char| !c.is_alphanumeric() && c != '_' && c != '-').next().unwrap_or_default();
+    if key.is_empty() {
         return Err(cursor.expected(Expected::Key));
     }
-    let key = cursor.rest()[..length].to_owned();
-    cursor.at += length;
-    Ok(key)
+
+    if !key.is_ascii() {
+        cursor.non_ascii_keys.push(cursor.at..cursor.at + key.len());
+    }
+    cursor.at += key.len();
+    Ok(key.to_owned())
 }
 
 fn read_literal(cursor: &mut Cursor<'_>) -> Result<String, FilterError> {
@@ -139,6 +158,7 @@ pub(super) fn is_word_byte(byte: u8) -> bool {
 pub(super) struct Cursor<'a> {
     text: &'a str,
     at: usize,
+    non_ascii_keys: Vec<Range<usize>>,
 }
 
 impl<'a> Cursor<'a> {
@@ -211,6 +231,18 @@ mod tests {
     }
 
     #[test]
+    fn only_bare_keys_beyond_ascii_get_quotes() {
+        assert_eq!(
+            with_quoted_keys(r#"attributes.clé="é" OR attributes:a OR attributes:"ü" OR hasPrefix(attributes.地域-1,"x")"#)
+                .unwrap(),
+            r#"attributes."clé"="é" OR attributes:a OR attributes:"ü" OR hasPrefix(attributes."地域-1","x")"#
+        );
+        let longest = format!("attributes:é{}", "a".repeat(MAX_FILTER_BYTES - 15));
+        assert!(parse(&with_quoted_keys(&longest).unwrap()).is_ok());
+        assert!(with_quoted_keys(&(longest + "a")).is_err());
+    }
+
+    #[test]
     fn a_text_outside_the_grammar_is_refused_at_the_byte_where_it_leaves_it() {
         for (text, at, expected) in [
             ("", 0, Expected::Operand),
@@ -257,7 +289,7 @@ mod tests {
             ("data = \"x\"", 0, Expected::Operand),
             ("message_id = \"1\"", 0, Expected::Operand),
             ("attributes:iana.org/x", 15, Expected::OperatorOrEnd),
-            ("attributes:é", 11, Expected::Key),
+            ("attributes:“a”", 11, Expected::Key),
             ("attributes:a AND attributes:b OR attributes:c", 30, Expected::OnlyAnd),
             ("attributes:a OR attributes:b AND attributes:c", 29, Expected::OnlyOr),
             ("(attributes:a AND attributes:b OR attributes:c)", 31, Expected::OnlyAnd),

@@ -111,7 +111,7 @@ async fn operators_and_keys_are_case_sensitive(backend: Backend) {
     assert_eq!(passing(&api, &topic, 9, "attributes:name", &messages).await, ["lower"]);
 }
 
-/// An attribute key may contain `-`, `_` and digits without quotes; one with a dot, slash or space works when quoted. Unquoted
+/// An attribute key may contain any letters, `-`, `_` and digits without quotes; one with a dot, slash or space works when quoted. Unquoted
 /// `iana.org/x` gets INVALID_ARGUMENT.
 async fn keys_are_bare_words_or_quoted(backend: Backend) {
     let fixture = Fixture::start(backend).await;
@@ -124,8 +124,14 @@ async fn keys_are_bare_words_or_quoted(backend: Backend) {
         message("space").attribute("a b", "c"),
         message("both").attribute("a", "").attribute("b", ""),
         message("only-a").attribute("a", ""),
+        message("north").attribute("région", "nord"),
     ];
+    let accented = "attributes.région = \"nord\"";
+    assert_eq!(create(&api, 49, &topic, accented).await.unwrap().filter, accented);
+    assert_eq!(api.get_subscription(&api.subscription("filtered-49")).await.unwrap().filter, accented);
+
     let cases = [
+        (accented, vec!["north"]),
         ("attributes:ce-type", vec!["ce"]),
         ("attributes.a_b-1 = \"x\"", vec!["ab"]),
         ("attributes:\"iana.org/language_tag\"", vec!["iana"]),

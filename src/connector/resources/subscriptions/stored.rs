@@ -23,6 +23,9 @@ pub(crate) struct Stored {
     pub export: Export,
     #[serde(default, skip_serializing_if = "ExactDurations::is_empty")]
     pub exact_durations: ExactDurations,
+    /// The filter as its creator wrote it, if that differs from the stored form.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_filter: Option<String>,
     #[serde(default, skip_serializing_if = "DelayHistory::is_empty")]
     pub delay_history: DelayHistory,
     #[serde(default, skip_serializing_if = "ReplayHistory::is_empty")]
@@ -48,6 +51,7 @@ impl Stored {
             subscription,
             export,
             exact_durations: ExactDurations::default(),
+            written_filter: None,
             delay_history: DelayHistory::default(),
             replay_history: ReplayHistory::default(),
             sources: Sources::default(),
