@@ -38,6 +38,8 @@ pub(crate) enum PubsubError {
     InvalidName { name: String, collection: String },
     #[error("{0:?} is not a valid ID; use letters, digits and the characters - _ . ~ + %")]
     InvalidId(String),
+    #[error("--topic-encryption-key is not a full key name, so --{0} is required")]
+    IncompleteKey(&'static str),
 
     // Flags and files.
     #[error("{0}: no setting to update was given; see --help")]

@@ -15,6 +15,10 @@ use crate::{
     tools::resource_file::{Kind, Resource},
 };
 
+const KEY_RING: &str = "topic-encryption-key-keyring";
+const KEY_LOCATION: &str = "topic-encryption-key-location";
+const KEY_PROJECT: &str = "topic-encryption-key-project";
+
 /// How a flag's value is written.
 #[derive(Clone, Copy)]
 pub(super) enum Input {
@@ -23,6 +27,8 @@ pub(super) enum Input {
     Choice(&'static [&'static str]),
     /// A resource of this collection, and the flag that gives its project.
     Name(&'static str, &'static str),
+    /// An encryption key: its full name, or its ID with flags for the other parts.
+    Key,
     List,
     Pairs,
     /// A switch whose `--no-` form sets the field to false.
@@ -58,7 +64,7 @@ impl Flag {
         Self { is_required: true, ..self }
     }
 
-    /// The flag's argument, and its companion if it has one.
+    /// The flag's argument, and its companions.
     fn arguments(&self, all: &[Self]) -> Vec<Arg> {
         let Self { name, help, .. } = *self;
         let argument = match self.input {
@@ -66,7 +72,7 @@ impl Flag {
             Input::Choice(choices) => {
                 option(name, "NAME", help).value_parser(PossibleValuesParser::new(choices)).ignore_case(true)
             }
-            Input::Name(..) => option(name, "NAME", help),
+            Input::Name(..) | Input::Key => option(name, "NAME", help),
             Input::List => list(name, "VALUE,...", help),
             Input::Pairs => pairs(name, help),
             Input::Boolean | Input::Present => switch(name, help),
@@ -76,14 +82,19 @@ impl Flag {
             }
             Input::Transforms => option(name, "FILE", help),
         };
-        let companion = match self.input {
-            Input::Name(_, project) => Some(option(project, "PROJECT", "").help(format!("Project of --{name}")).requires(name)),
-            Input::Boolean => Some(negation(name)),
-            _ => None,
+        let part = |flag, value_name, noun: &str| option(flag, value_name, "").help(format!("{noun} of --{name}")).requires(name);
+        let companions = match self.input {
+            Input::Name(_, project) => vec![part(project, "PROJECT", "Project")],
+            Input::Key => vec![
+                part(KEY_RING, "RING", "Key ring"),
+                part(KEY_LOCATION, "LOCATION", "Location"),
+                part(KEY_PROJECT, "PROJECT", "Project"),
+            ],
+            Input::Boolean => vec![negation(name)],
+            _ => Vec::new(),
         };
         let complete = move |argument: Arg| self.requires.into_iter().fold(argument, Arg::requires);
-        let arguments = [Some(argument.required(self.is_required)), companion];
-        arguments.into_iter().flatten().map(complete).collect()
+        [argument.required(self.is_required)].into_iter().chain(companions).map(complete).collect()
     }
 
     /// `None` if the flag was not given, and null if it removes the field.
@@ -98,6 +109,7 @@ impl Flag {
                 choices.iter().find(|choice| choice.eq_ignore_ascii_case(text())).map(|choice| json!(choice))
             }
             Input::Name(collection, project) => Some(session.reference(text(), collection, project, owner)?.into()),
+            Input::Key => Some(key_name(session, text(), owner)?.into()),
             Input::List => Some(session.items::<String>(self.name).into()),
             Input::Pairs => Some(session.items::<(String, String)>(self.name).into_iter().collect()),
             Input::Boolean if session.is_set(&format!("no-{}", self.name)) => Some(false.into()),
@@ -110,6 +122,18 @@ impl Flag {
             }
         })
     }
+}
+
+/// As in gcloud, a full name overrides the flags for its parts. An empty one clears the field.
+fn key_name(session: &Session, key: &str, owner: &str) -> Result<String, PubsubError> {
+    if key.is_empty() || key.contains('/') {
+        return Ok(key.to_owned());
+    }
+
+    let part = |flag| session.get::<String>(flag).ok_or(PubsubError::IncompleteKey(flag));
+    let (ring, location) = (part(KEY_RING)?, part(KEY_LOCATION)?);
+    let project = session.project_of_reference(KEY_PROJECT, owner).ok_or(PubsubError::IncompleteKey(KEY_PROJECT))?;
+    Ok(format!("projects/{project}/locations/{location}/keyRings/{ring}/cryptoKeys/{key}"))
 }
 
 /// An option whose value is a list. It can be repeated.

@@ -30,7 +30,7 @@ const TOPIC: &[Flag] = &[
     flag("last-revision-id", "schemaSettings.lastRevisionId", TEXT, "Newest schema revision to accept").requires("schema"),
     flag("message-storage-policy-allowed-regions", "messageStoragePolicy.allowedPersistenceRegions", List, "Regions where Google may store messages"),
     flag("message-storage-policy-enforce-in-transit", "messageStoragePolicy.enforceInTransit", Boolean, "Apply those regions to messages in transit").requires("message-storage-policy-allowed-regions"),
-    flag("topic-encryption-key", "kmsKeyName", TEXT, "Full name of a key from `landline encryption-keys`"),
+    flag("topic-encryption-key", "kmsKeyName", Key, "Full name or ID of a key from `landline encryption-keys`"),
     TRANSFORMS,
 ];
 

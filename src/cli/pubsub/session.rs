@@ -154,16 +154,20 @@ impl Session {
         Ok(self.names(self.collection)?.pop().unwrap_or_default())
     }
 
-    /// The full name of another resource that `owner` refers to. A plain ID is in the project of the flag `project_flag`, of
-    /// `--project`, of an owner that was given as `PROJECT/ID`, of the environment, or of the owner, in this order.
+    /// The full name of another resource that `owner` refers to.
     pub fn reference(&self, name: &str, collection: &str, project_flag: &str, owner: &str) -> Result<String, PubsubError> {
+        full_name(name, collection, self.project_of_reference(project_flag, owner))
+    }
+
+    /// A plain ID that `owner` refers to is in the project of the flag `project_flag`, of `--project`, of an owner that was given
+    /// as `PROJECT/ID`, of the environment, or of the owner, in this order.
+    pub fn project_of_reference<'a>(&'a self, project_flag: &str, owner: &'a str) -> Option<&'a str> {
         let owner_parts: Vec<_> = owner.split('/').collect();
         let short_name = owner_parts.iter().copied().skip(1).step_by(2).collect::<Vec<_>>().join("/");
         let was_given_short = self.matches.get_many::<String>(NAME).into_iter().flatten().any(|given| *given == short_name);
         let is_from_environment = self.matches.value_source("project") == Some(ValueSource::EnvVariable);
         let default = self.project().filter(|_| !(was_given_short && is_from_environment));
-        let project = self.get::<String>(project_flag).map(String::as_str).or(default).or(owner_parts.get(1).copied());
-        full_name(name, collection, project)
+        self.get::<String>(project_flag).map(String::as_str).or(default).or(owner_parts.get(1).copied())
     }
 
     pub fn call(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Value, PubsubError> {

@@ -446,6 +446,27 @@ async fn an_empty_request_keeps_the_ack_deadline_of_its_stream() {
     assert_eq!(api.pull(&subscription, 1).await[0].text(), "held");
 }
 
+/// The emulator accepts the name of any key.
+#[test]
+fn gclouds_flags_give_an_encryption_key_in_parts() {
+    let emulator = Emulator::start();
+    let key_after = |arguments: &str| {
+        let arguments = format!("topics {arguments} --endpoint {} --format value(kmsKeyName)", emulator.node.address);
+        let arguments = arguments.replace("KEY", "--topic-encryption-key");
+        let output = Command::new(binary()).args(arguments.split(' ')).env_remove("CLOUDSDK_CORE_PROJECT").output().unwrap();
+        String::from_utf8(if output.status.success() { output.stdout } else { output.stderr }).unwrap()
+    };
+
+    let created = key_after("create shop/orders KEY=one KEY-keyring=queues KEY-location=eu KEY-project=vault");
+    assert_eq!(created, "projects/vault/locations/eu/keyRings/queues/cryptoKeys/one\n");
+    let updated = key_after("update shop/orders KEY=two KEY-keyring=queues KEY-location=eu");
+    assert_eq!(updated, "projects/shop/locations/eu/keyRings/queues/cryptoKeys/two\n");
+    assert_eq!(key_after(&format!("update shop/orders KEY={} KEY-location=us", created.trim())), created);
+
+    assert!(key_after("update shop/orders KEY=two KEY-keyring=queues").contains("--topic-encryption-key-location is required"));
+    assert!(key_after("create shop/plain KEY-keyring=queues").contains("--topic-encryption-key <NAME>"));
+}
+
 #[tokio::test]
 async fn a_push_has_empty_data_as_in_googles_emulator() {
     let (emulator, sink) = (Emulator::start(), Sink::start().await);
