@@ -125,6 +125,8 @@ pub(crate) enum TokenError {
     Lifetime,
     #[error("the service account key has expired")]
     KeyExpired,
+    #[error("the service account key has been revoked")]
+    KeyRevoked,
 }
 
 impl TokenError {
@@ -268,9 +270,11 @@ impl Authenticator {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    /// False if the caller's key has been revoked or has expired.
-    pub fn is_good(&self, caller: &Caller) -> bool {
-        caller.key_id.as_ref().is_none_or(|id| self.registry.read().find(id).is_some_and(|key| !key.has_expired()))
+    /// Fails if the caller's key has been revoked or has expired.
+    pub(crate) fn check_key(&self, caller: &Caller) -> Result<(), TokenError> {
+        let Some(id) = &caller.key_id else { return Ok(()) };
+        let has_expired = self.registry.read().find(id).ok_or(TokenError::KeyRevoked)?.has_expired();
+        if has_expired { Err(TokenError::KeyExpired) } else { Ok(()) }
     }
 
     pub(crate) fn keys(&self) -> Vec<IssuedKey> {

@@ -9,7 +9,7 @@ use tonic::Code;
 use super::{Admin, http::response::Failure};
 use crate::{
     audit::{AuditLog, Record, method, serving},
-    auth::{ACT_AS, AccessError, AdmissionError, Caller, Cost, Guard, Requester, jwt},
+    auth::{ACT_AS, AccessError, AdmissionError, Caller, Cost, Guard, Requester, TokenError, jwt},
     connector::{Connector, ConnectorError, key_uses::KeyHold, operations::decode::Decoded, replay::Redriver},
     model::{
         EncodedMessage, SubscriptionName, TopicName,
@@ -58,7 +58,9 @@ fn denied(permission: &str, resource: &str) -> Failure {
 impl From<AccessError> for Failure {
     fn from(refusal: AccessError) -> Self {
         match refusal {
-            AccessError::Unauthenticated => Self::new(StatusCode::UNAUTHORIZED, "The credentials are no longer valid."),
+            AccessError::Unauthenticated(reason) => {
+                Self::new(StatusCode::UNAUTHORIZED, format!("The credentials are no longer valid: {reason}."))
+            }
             AccessError::Denied(permission, resource) => denied(permission.name(), &resource),
             AccessError::Name(error) => error.into(),
             AccessError::Exceeded(exceeded) if exceeded.quota.is_storage() => {
@@ -81,8 +83,9 @@ impl From<AdmissionError> for Failure {
 
 /// Only its expiry ends the token of a user whom the identity provider has removed.
 fn check_credentials(guard: &Guard, caller: &Caller) -> Result<(), Failure> {
-    if !guard.is_good(caller) || caller.key_id.is_none() && caller.has_expired(jwt::now()) {
-        return Err(AccessError::Unauthenticated.into());
+    guard.check_key(caller)?;
+    if caller.key_id.is_none() && caller.has_expired(jwt::now()) {
+        return Err(AccessError::Unauthenticated(TokenError::Expired).into());
     }
     Ok(())
 }

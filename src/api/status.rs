@@ -128,7 +128,7 @@ const IAM_DOMAIN: &str = "iam.googleapis.com";
 /// What a caller gets to see of a call that was not let in. A resource that does not exist is refused as one that does.
 pub(crate) fn access_status(error: AccessError) -> Status {
     match error {
-        AccessError::Unauthenticated => rejected(TokenError::Missing),
+        AccessError::Unauthenticated(reason) => rejected(reason),
         AccessError::Denied(permission, resource) => permission_denied(permission.name(), &resource),
         AccessError::Name(error) => status_of(error.into()),
         AccessError::Exceeded(exceeded) => {

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use super::{
-    AuthConfig, Authenticator, Caller, Mode, ProjectPolicies,
+    AuthConfig, Authenticator, Caller, Mode, ProjectPolicies, TokenError,
     policy::{ACT_AS, Grants},
     quotas::{Exceeded, Quotas},
 };
@@ -39,7 +39,7 @@ const AUDIT_LINES: usize = 100;
 #[derive(Debug)]
 pub(crate) enum AccessError {
     /// It has no credentials, or they are no longer good.
-    Unauthenticated,
+    Unauthenticated(TokenError),
     /// The caller lacks a permission on a resource, which may not even exist.
     Denied(Permission, String),
     /// A resource whose project can't be told.
@@ -170,7 +170,7 @@ impl Guard {
     /// [`AccessError::Denied`], in audit mode only logged and counted; [`AccessError::Unauthenticated`]; [`AccessError::Failed`].
     pub(crate) async fn authorize(&self, caller: &Caller, missing: Vec<Need>) -> Result<(), AccessError> {
         if caller.is_anonymous() && self.mode == Mode::Enforce {
-            return Err(AccessError::Unauthenticated);
+            return Err(AccessError::Unauthenticated(TokenError::Missing));
         }
         for need in missing {
             let held = self.grants(&need.resource).await.map_err(AccessError::Failed)?.of(caller);
@@ -201,9 +201,9 @@ impl Guard {
         self.mode == Mode::Audit
     }
 
-    /// True while the credentials that a long call began with have not been taken back.
-    pub fn is_good(&self, caller: &Caller) -> bool {
-        self.authenticator.is_good(caller)
+    /// Fails once the key that a long call began with is revoked or has expired.
+    pub(crate) fn check_key(&self, caller: &Caller) -> Result<(), AccessError> {
+        self.authenticator.check_key(caller).map_err(AccessError::Unauthenticated)
     }
 
     /// See [`Authenticator::hold_key`].

@@ -122,14 +122,14 @@ async fn a_key_that_is_taken_back_is_refused_where_it_was_known() {
     assert!(rig.authenticator.known(header, &peer).is_none());
     let caller = rig.authenticator.identify(header, &peer).await.unwrap();
     assert_eq!(rig.authenticator.known(header, &peer), Some(caller.clone()));
-    assert!(rig.authenticator.is_good(&caller));
+    assert_eq!(rig.authenticator.check_key(&caller), Ok(()));
     let assertion = rig.sign(json!({"aud": "https://oauth2.googleapis.com/token"}));
     let (token, _) = rig.authenticator.exchange_assertion(&assertion).unwrap();
 
     rig.authenticator.replace_keys(Registry::default());
     assert!(rig.authenticator.known(header, &peer).is_none());
     assert_eq!(rig.authenticator.identify(header, &peer).await, Err(TokenError::UnknownKey));
-    assert!(!rig.authenticator.is_good(&caller));
+    assert_eq!(rig.authenticator.check_key(&caller), Err(TokenError::KeyRevoked));
     assert_eq!(rig.check(&token).await, Err(TokenError::UnknownKey));
 }
 
@@ -440,7 +440,7 @@ async fn an_expired_key_ends_its_tokens_and_streams() {
 
         expire_at(jwt::now());
         assert_eq!(rig.authenticator.check(&token, Api::PubSub).await, Err(TokenError::KeyExpired));
-        assert!(!rig.authenticator.is_good(&caller));
+        assert_eq!(rig.authenticator.check_key(&caller), Err(TokenError::KeyExpired));
     }
     assert_eq!(rig.authenticator.exchange_assertion(&assertion), Err(TokenError::KeyExpired));
 }

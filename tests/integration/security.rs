@@ -454,16 +454,29 @@ async fn an_open_stream_ends_when_its_caller_loses_the_permission(backend: Backe
     let subscriber = Caller::new(&fixture, Some(security.token("subscriber")));
     let (_, subscription) = create(&admin, "p1").await;
     let request = json!({"subscription": subscription, "streamAckDeadlineSeconds": 10});
-    let (mut stream, _) = subscriber.open(&format!("{SUBSCRIBER}.StreamingPull"), request, true).await.unwrap();
+    let editor = Caller::new(&fixture, Some(security.token("editor")));
+    let method = format!("{SUBSCRIBER}.StreamingPull");
+    let (by_role, _) = subscriber.open(&method, request.clone(), true).await.unwrap();
+    let (by_key, _) = editor.open(&method, request, true).await.unwrap();
+
+    security.key("editor").1.revoke(&security.path("keys.json"));
+    let list = async || editor.code(&format!("{PUBLISHER}.ListTopics"), json!({"project": "projects/p1"})).await;
+    eventually("the key is refused", SOON, async || list().await == Code::Unauthenticated).await;
     security.write_policy(&json!({"projects": {}}));
-    let ended = async {
-        loop {
-            if let Err(status) = stream.message().await {
-                return status;
+
+    for (mut stream, code, cause) in
+        [(by_role, Code::PermissionDenied, "denied"), (by_key, Code::Unauthenticated, "key has been revoked")]
+    {
+        let ended = async {
+            loop {
+                if let Err(status) = stream.message().await {
+                    return status;
+                }
             }
-        }
-    };
-    assert_eq!(within(SOON, "the stream ends", ended).await.code(), Code::PermissionDenied);
+        };
+        let status = within(SOON, "the stream ends", ended).await;
+        assert!(status.code() == code && status.message().contains(cause), "{status}");
+    }
 }
 
 async fn a_stream_takes_over_only_from_its_own_caller(backend: Backend) {

@@ -173,8 +173,8 @@ impl Gate {
 
             loop {
                 tokio::time::sleep(STREAM_CHECK_INTERVAL).await;
-                if !gate.guard.is_good(&caller) {
-                    return access_status(AccessError::Unauthenticated);
+                if let Err(refusal) = gate.guard.check_key(&caller) {
+                    return access_status(refusal);
                 }
                 // A broker that does not answer ends streams in its own way.
                 match gate.guard.unmet_needs(&caller, |ask| first.needs(ask)) {

@@ -318,7 +318,7 @@ async fn a_tail_ends_with_its_permission(backend: Backend) {
     site.security.write_policy(&json!({"projects": {}}));
     site.run(&format!("keys delete {} --set AUTH_KEYS_FILE=keys.json", site.security.key("root").2));
 
-    for (tail, reason) in [(by_role, "attachSubscription denied"), (by_key, "no longer valid")] {
+    for (tail, reason) in [(by_role, "attachSubscription denied"), (by_key, "key has been revoked")] {
         let text = within(SOON, "the end of the tail", tail.text()).await.unwrap();
         assert!(text.contains("ready") && text.contains(reason), "{text}");
     }
