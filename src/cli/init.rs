@@ -19,6 +19,7 @@ mod database;
 mod directory;
 mod edit;
 pub(super) mod encryption;
+mod endpoint;
 mod error;
 mod gitignore;
 mod growth;
@@ -112,7 +113,7 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
     let mut report = if is_renewal {
         vec![certificate::renew(&directory, &setup)?, format!("Commit {} to version control.", certificate::CHAIN)]
     } else {
-        accounts::add(&directory, &accounts, &setup.token_uri(), common.expires_in)?
+        accounts::add(&directory, &accounts, &endpoint::token_uri(&directory, &setup)?, common.expires_in)?
     };
     if report.is_empty() {
         return Ok(vec![NOTHING_TO_ADD.to_owned()]);

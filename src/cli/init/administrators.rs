@@ -9,7 +9,7 @@ use super::{
     accounts::{self, KEYS},
     directory::Directory,
     edit::Document,
-    gitignore, host,
+    endpoint, gitignore, host,
     kubernetes::{self, VALUES},
     kustomization,
     setup::{Platform, Setup},
@@ -38,7 +38,7 @@ pub(super) fn add(
     let staged = is_new.then(|| directory.stage(settings, &document.text())).transpose()?;
     let mut report = Vec::new();
     if !has_key {
-        let (file, mut key) = accounts::create_key(&name, email, "landline", &setup.admin_token_uri())?;
+        let (file, mut key) = accounts::create_key(&name, email, "landline", &endpoint::admin_token_uri(directory, setup)?)?;
         key.expires = lifetime.map(|lifetime| key.created + lifetime.as_secs());
 
         // In this order, an interrupted run leaves no key that the nodes accept without its file.

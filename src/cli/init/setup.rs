@@ -124,7 +124,7 @@ impl Setup {
         })
     }
 
-    /// The value of `ADVERTISED_ENDPOINT`.
+    /// The value that the first run gives `ADVERTISED_ENDPOINT`.
     pub fn endpoint(&self) -> String {
         let port = match self.platform {
             Platform::Kubernetes(_) => kubernetes::SERVICE_PORT,
@@ -135,7 +135,7 @@ impl Setup {
 
     /// Where applications request tokens.
     pub fn token_uri(&self) -> String {
-        format!("https://{}/token", self.endpoint().trim_end_matches(":443"))
+        token_uri_at(&self.endpoint())
     }
 
     /// Where the administrator requests tokens. On Kubernetes, that is a port-forward.
@@ -149,4 +149,8 @@ impl Setup {
     pub fn admin_email(&self) -> &str {
         self.site.admin.as_deref().unwrap_or("admin@landline.local")
     }
+}
+
+pub(super) fn token_uri_at(endpoint: &str) -> String {
+    format!("https://{}/token", endpoint.trim_end_matches(":443"))
 }

@@ -248,6 +248,39 @@ fn an_existing_certificate_is_verified_and_copied_without_its_key() {
 }
 
 #[test]
+fn a_later_key_names_the_endpoint_of_the_edited_settings() {
+    let cluster = "kubernetes --namespace queues";
+    for (platform, settings, edited, addition, key, endpoint) in [
+        (HOST, "landline.yaml", "advertised_endpoint: lb.example:8443", "--app shop/billing", "shop-billing", "lb.example:8443"),
+        (
+            HOST,
+            "landline.yaml",
+            "port: 8443",
+            "--add-admin ann@shop.example",
+            "admin-ann@shop.example",
+            "pubsub.shop.example:8443",
+        ),
+        (
+            cluster,
+            "values.yaml",
+            "settings: {ADVERTISED_ENDPOINT: 'lb.example:443'}",
+            "--app shop/billing",
+            "shop-billing",
+            "lb.example",
+        ),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        succeeds(directory, platform);
+        fs::write(directory.join(settings), format!("{edited}\nauth_admins: ''\n")).unwrap();
+
+        succeeds(directory, &format!("{platform} {addition}"));
+        let key: serde_json::Value = serde_json::from_str(&contents(directory)[&format!("{key}.json")]).unwrap();
+        assert_eq!(key["token_uri"], format!("https://{endpoint}/token"));
+    }
+}
+
+#[test]
 fn another_administrator_gets_a_key_and_a_place_in_the_settings() {
     for (platform, settings, members, restart) in [
         (HOST, "landline.yaml", r#""serviceAccount:admin@landline.local,serviceAccount:ann@shop.example""#, "systemctl restart"),
