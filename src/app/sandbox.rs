@@ -26,5 +26,6 @@ pub(super) async fn connector(options: ConnectorConfig, roles: CustomRoles) -> R
     let connector = Connector::start(broker, options, parts).await.map_err(broker_error)?;
 
     connector.resources.set_custom_roles(roles);
+    connector.resources.treat_functions_as_stored();
     Ok(connector)
 }

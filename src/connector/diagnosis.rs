@@ -276,6 +276,7 @@ impl Facts {
         findings.extend(controls::unreadable_times(&self));
         findings.extend(controls::times_beyond_retention(&self));
         findings.extend(configuration::skipped_transforms(&self));
+        findings.extend(configuration::unsupported_locale(&self.subscription.message_transforms));
         findings.extend(configuration::deduplication_limit(&self));
         findings.extend(labels::misspelled(&self));
         findings.sort_by_key(|finding| finding.severity != ERROR);

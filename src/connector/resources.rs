@@ -12,6 +12,7 @@ pub(super) mod expiry_requests;
 pub(crate) mod export_status;
 mod lenient;
 pub(super) mod listing;
+mod locales;
 mod mask;
 pub(super) mod placement;
 pub(crate) mod policies;
@@ -29,7 +30,7 @@ pub(crate) mod undo;
 mod uses;
 pub(crate) mod validate;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicBool};
 
 use parking_lot::Mutex;
 
@@ -66,6 +67,7 @@ pub(crate) struct Resources {
     pub(super) encryption: Arc<Encryption>,
     pub(super) catalog: Arc<Catalog>,
     transforms: Arc<Transforms>,
+    treats_functions_as_stored: AtomicBool,
     observer: Arc<Observer>,
     custom_roles: Mutex<CustomRoles>,
     pub(super) expiry_requests: ExpiryRequests,
@@ -92,6 +94,7 @@ impl Resources {
             keyring,
             encryption,
             transforms,
+            treats_functions_as_stored: AtomicBool::new(false),
             observer,
             custom_roles: Mutex::new(CustomRoles::Defined(Default::default())),
             expiry_requests: Default::default(),

@@ -26,6 +26,7 @@ mod controls;
 mod deadlines;
 mod deduplication;
 mod delay;
+mod locales;
 mod nodes;
 mod publish;
 mod routes;

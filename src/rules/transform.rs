@@ -17,10 +17,13 @@ use rquickjs::{
 };
 use rustix::time::{ClockId, clock_gettime};
 
+pub(crate) use self::locale::UnsupportedCall;
 use crate::model::{EncodedMessage, MessageTransform, text::clipped};
 
+mod locale;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 /// Processor time of one function for one message. Time of the thread, so that a busy machine fails nobody's messages.
 pub const MAX_TIME: Duration = Duration::from_millis(500);
@@ -44,6 +47,11 @@ const ATTRIBUTE_BYTES: usize = 64;
 const FILE: &str = "code";
 /// Runs before the code: takes away what makes code from text.
 const PRELUDE: &str = include_str!("transform/prelude.js");
+/// These give the built-ins the results of V8. Loading one takes about as long as starting the interpreter, so it is loaded
+/// only for code that names its subject.
+const DATES: &str = include_str!("transform/dates.js");
+const LOCALE: &str = include_str!("transform/locale.js");
+const LAST_MATCH: &str = include_str!("transform/last_match.js");
 
 /// Why there is no message to go on with.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
@@ -197,6 +205,18 @@ fn builtins(runtime: &Runtime) -> rquickjs::Result<Context> {
         .build(runtime)
 }
 
+/// What runs before the code.
+fn scripts_for(code: &str) -> impl Iterator<Item = &'static str> {
+    let names = |words: &[&str]| words.iter().any(|word| code.contains(word));
+    // A stored function with an unsupported call keeps the results that it has always had.
+    let needs_locale = names(&["toLocale", "localeCompare"]) && UnsupportedCall::find(code).is_none();
+
+    // The last replaces a method whose original the others keep.
+    let scripts =
+        [(PRELUDE, true), (DATES, names(&["Date"])), (LOCALE, needs_locale), (LAST_MATCH, names(&["RegExp.", "RegExp["]))];
+    scripts.into_iter().filter_map(|(script, is_needed)| is_needed.then_some(script))
+}
+
 fn load(ctx: &Ctx<'_>, transform: &MessageTransform, limit: &Limit) -> Result<Persistent<Function<'static>>, TransformError> {
     let illegal = |error: CaughtError<'_>| match explain(error, limit) {
         TransformError::Thrown(text) => TransformError::Code(text),
@@ -206,12 +226,14 @@ fn load(ctx: &Ctx<'_>, transform: &MessageTransform, limit: &Limit) -> Result<Pe
         return Err(TransformError::Code("the code holds a NUL character".into()));
     }
     // Taken from the prelude: later code has no eval.
-    let options = |strict| {
+    let options = |is_own| {
         let mut options = EvalOptions::default();
-        (options.strict, options.filename) = (strict, Some(FILE.into()));
+        (options.strict, options.filename) = (is_own, Some(if is_own { "built-in" } else { FILE }.into()));
         options
     };
-    ctx.eval_with_options::<(), _>(PRELUDE, options(true)).catch(ctx).map_err(illegal)?;
+    for script in scripts_for(&transform.code) {
+        ctx.eval_with_options::<(), _>(script, options(true)).catch(ctx).map_err(illegal)?;
+    }
     ctx.eval_with_options::<Value<'_>, _>(transform.code.as_str(), options(false)).catch(ctx).map_err(illegal)?;
     let name = &transform.function_name;
     let missing = || TransformError::Code(format!("the code has no function '{}'", clipped(name)));

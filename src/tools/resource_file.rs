@@ -11,6 +11,7 @@ mod dead_letters;
 mod document;
 pub(crate) mod import;
 mod incomplete;
+mod locales;
 mod merge;
 mod plan;
 mod references;

@@ -230,6 +230,14 @@ causes! {
             remedy: "Create a subscription on the dead-letter topic.",
             metric: "`unsubscribed_dead_letters_total`",
         }
+        TRANSFORM_LOCALE_UNSUPPORTED {
+            name: "transform_locale_unsupported",
+            when: "An enabled transform passes a locale or an option that Landline does not support, such as a \
+                   `timeZone` other than UTC.",
+            remedy: "The function runs, but ignores that argument. Change the code to format or compare the values itself.",
+            see: "[Built-in functions](../using/schemas-and-transforms.md#built-in-functions)",
+            metric: "None",
+        }
         DEAD_LETTERS_SKIP_TRANSFORMS {
             name: "dead_letters_skip_transforms",
             when: "The dead-letter topic has an enabled transform.",

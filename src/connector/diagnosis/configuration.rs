@@ -1,7 +1,11 @@
 //! Causes in a subscription's settings.
 
-use super::{DeadLetterTopic, ERROR, Facts, Finding, TopicState, WARNING, causes, count, duration};
-use crate::{connector::publish::deduplication::MAX_KEYS, model::labels::INCOMPLETE_LABEL, rules::filter::Filter};
+use super::{DeadLetterTopic, ERROR, Facts, Finding, TopicState, WARNING, causes, clipped, count, duration};
+use crate::{
+    connector::publish::deduplication::MAX_KEYS,
+    model::{MessageTransform, labels::INCOMPLETE_LABEL},
+    rules::{filter::Filter, transform::UnsupportedCall},
+};
 
 /// A filter that has matched before is reported only after this long and this many messages without a match.
 const UNMATCHED_MS: u64 = 3_600_000;
@@ -111,6 +115,21 @@ pub(super) fn skipped_transforms(facts: &Facts) -> Option<Finding> {
         severity: ERROR,
         summary: "Dead letters skip the transforms of the dead-letter topic.".into(),
         evidence: vec![format!("{name} has a transform, but its subscribers receive the original messages.")],
+    })
+}
+
+/// `transforms` belong to a topic or a subscription.
+pub(super) fn unsupported_locale(transforms: &[MessageTransform]) -> Option<Finding> {
+    let describe = |transform: &MessageTransform| {
+        Some(format!("In the function {}, {}.", clipped(&transform.function_name), UnsupportedCall::of_enabled(transform)?))
+    };
+    let evidence: Vec<_> = transforms.iter().filter_map(describe).collect();
+
+    (!evidence.is_empty()).then(|| Finding {
+        cause: causes::TRANSFORM_LOCALE_UNSUPPORTED,
+        severity: WARNING,
+        summary: "A transform ignores a locale or an option, so its results differ from Google's.".into(),
+        evidence,
     })
 }
 

@@ -1,6 +1,6 @@
 //! What is wrong with a topic itself. It may have no subscription whose diagnosis would say so.
 
-use super::{ERROR, Finding, WARNING, causes, encryption};
+use super::{ERROR, Finding, WARNING, causes, configuration, encryption};
 use crate::{
     connector::{
         encryption::{Encryption, KeyState},
@@ -27,6 +27,8 @@ pub(crate) fn findings(stored: &StoredTopic, keys: &Encryption) -> Vec<Finding> 
         evidence: ExpiryRule::parse(labels, 0).err().map(|why| format!("They are invalid: {why}.")).into_iter().collect(),
     });
 
+    let locale = configuration::unsupported_locale(&stored.topic.message_transforms);
+
     let warnings = misspelled_labels::warnings(Holder::Topic, labels.keys());
     let misspelled = (!warnings.is_empty()).then(|| Finding {
         cause: causes::LABEL_MISSPELLED,
@@ -35,7 +37,7 @@ pub(crate) fn findings(stored: &StoredTopic, keys: &Encryption) -> Vec<Finding> 
         evidence: warnings.iter().map(|warning| format!("On this topic, {warning}")).collect(),
     });
 
-    [incomplete, key_finding(stored, keys), unchecked, misspelled].into_iter().flatten().collect()
+    [incomplete, key_finding(stored, keys), unchecked, locale, misspelled].into_iter().flatten().collect()
 }
 
 /// The one of its [`findings`] that is about the topic's key.

@@ -23,8 +23,8 @@ use crate::{
         record,
         resources::{self, dead_letter_topics::has_transforms, topics::StoredTopic},
     },
-    model::{Subscription, SubscriptionName, TopicName, labels::INCOMPLETE_LABEL, resource::Labels},
-    rules::controls::Controls,
+    model::{MessageTransform, Subscription, SubscriptionName, TopicName, labels::INCOMPLETE_LABEL, resource::Labels},
+    rules::{controls::Controls, transform::UnsupportedCall},
 };
 
 /// Changed records are read one by one, unless they are more than this number and more than this fraction of all records.
@@ -35,6 +35,11 @@ const CONCURRENT_READS: usize = 4;
 /// The same if they take none, or if a scrape is waiting. A thousand backlogs then take 16 round trips.
 const MAX_CONCURRENT_READS: usize = 64;
 
+/// The transforms that a diagnosis reports. A summary omits the others, because their code can be large.
+fn diagnosed(transforms: &[MessageTransform]) -> Vec<MessageTransform> {
+    transforms.iter().filter(|transform| UnsupportedCall::of_enabled(transform).is_some()).cloned().collect()
+}
+
 pub struct TopicSummary {
     pub name: TopicName,
     pub incarnation: u64,
@@ -42,7 +47,7 @@ pub struct TopicSummary {
     pub has_transforms: bool,
     /// It rejects publishes until a command has restored or created its subscriptions.
     pub is_incomplete: bool,
-    /// The record without its transforms, whose code can be large.
+    /// The record with only the [`diagnosed`] transforms.
     pub settings: StoredTopic,
     /// The lowercase text that a search matches.
     pub keywords: String,
@@ -64,7 +69,7 @@ pub struct SubscriptionSummary {
     /// Its own period or its topic's, whichever applies.
     pub retention_ms: u64,
     pub keywords: String,
-    /// The subscription without its transforms, whose code can be large.
+    /// The subscription with only the [`diagnosed`] transforms.
     pub settings: Arc<Subscription>,
 }
 
@@ -126,7 +131,10 @@ impl Item {
             has_timetable: stored.timetable().is_some(),
             retention_ms: stored.retention_ms(),
             keywords: keywords(format!("{}/{} {}", name.project(), name.id(), topic.id()), &subscription.labels),
-            settings: Arc::new(Subscription { message_transforms: Vec::new(), ..subscription.clone() }),
+            settings: Arc::new(Subscription {
+                message_transforms: diagnosed(&subscription.message_transforms),
+                ..subscription.clone()
+            }),
         };
         Self {
             summary: Arc::new(summary),
@@ -195,7 +203,7 @@ impl Resources {
             self.topics.remove(name);
             let Some(Ok(mut settings)) = found.map(record::decode::<StoredTopic>) else { return };
             let has_transforms = has_transforms(&settings.topic);
-            settings.topic.message_transforms = Vec::new();
+            settings.topic.message_transforms = diagnosed(&settings.topic.message_transforms);
 
             let topic = &settings.topic;
             let keywords = keywords(topic.name.short(), &topic.labels);

@@ -90,6 +90,7 @@ impl Resources {
             fields::set_exact(&mut exact_durations, field, &draft);
             self.set_field(&mut subscription, field, &draft).await?;
         }
+        self.check_locales_of_new(Kind::Subscription, &name, &subscription.message_transforms).await?;
         validate::export(&mut export)?;
         if draft.ack_deadline_seconds == 0 {
             subscription.ack_deadline_seconds = subscription.ack_deadline_seconds.max(export::min_ack_deadline_seconds(&export));
@@ -256,6 +257,7 @@ impl Resources {
                 self.set_field(&mut next.subscription, field, &merged).await?;
                 fields::set_exact(&mut next.exact_durations, field, &merged);
             }
+            self.check_locales(&before.subscription.message_transforms, &next.subscription.message_transforms)?;
             // This is how the period of a deleted topic ends. That of an existing one is copied again.
             if next.subscription.message_retention_ms < before.subscription.message_retention_ms {
                 next.extended_retention_ms = 0;

@@ -208,6 +208,7 @@ impl Resources {
         for field in FIELDS {
             self.set_topic_field(&mut topic, field, &draft).await?;
         }
+        self.check_locales_of_new(Kind::Topic, &name, &topic.topic.message_transforms).await?;
         topic.check_expiry(&Labels::new(), true, self.broker.now_ms())?;
         self.check_new_transforms(None, &topic.topic).await?;
         if let Err(error) = self.encryption.accept(&topic.topic, &mut topic.key_history) {
@@ -327,6 +328,7 @@ impl Resources {
                     return Ok(None);
                 }
             }
+            self.check_locales(&before.message_transforms, &next.topic.message_transforms)?;
             self.check_new_transforms(Some(&before), &next.topic).await?;
             if next.topic.kms_key_name != before.kms_key_name {
                 self.encryption.accept(&next.topic, &mut next.key_history)?;

@@ -16,7 +16,8 @@ use crate::{
 impl Resources {
     pub async fn validate_transform(&self, project: &str, draft: &TransformDraft) -> Result<(), ConnectorError> {
         check_project(project)?;
-        self.transforms.check(project, "message_transform", &TransformDraft { disabled: false, ..draft.clone() }).await.map(drop)
+        let enabled = TransformDraft { disabled: false, ..draft.clone() };
+        self.check_locales(&[], &[self.transforms.check(project, "message_transform", &enabled).await?])
     }
 
     pub async fn try_transforms(
@@ -32,7 +33,11 @@ impl Resources {
         let transforms = match of {
             TrialOf::Topic(name) => self.topic(&name).await?.transforms.clone(),
             TrialOf::Subscription(name) => self.subscription(&name).await?.transforms.clone(),
-            TrialOf::Transforms(drafts) => pipeline(&self.transforms.check_all(project, &drafts).await?),
+            TrialOf::Transforms(drafts) => {
+                let transforms = self.transforms.check_all(project, &drafts).await?;
+                self.check_locales(&[], &transforms)?;
+                pipeline(&transforms)
+            }
         };
         self.transforms.trial(project, &transforms, message, message_id, reservation).await
     }

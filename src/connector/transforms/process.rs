@@ -23,8 +23,8 @@ use crate::util::platform::PrivateMemory;
 
 /// The only argument of a worker process.
 const ARGUMENT: &str = "--landline-transform-worker";
-/// All of the environment that a worker gets. The rest may hold passwords.
-const INHERITED: [&str; 4] = ["TZ", "TZDIR", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"];
+/// All of the environment that a worker inherits. The rest may hold passwords.
+const INHERITED: [&str; 2] = ["LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"];
 /// CPU time, so that a busy machine fails no message. `stuck` leaves room for converting the largest message.
 const LIMITS: TimeLimits =
     TimeLimits { slow: Duration::from_millis(50), stuck: Duration::from_secs(2), clock: ClockId::ProcessCPUTime };
@@ -86,6 +86,7 @@ impl Process {
             .arg(ARGUMENT)
             .env_clear()
             .envs(INHERITED.iter().filter_map(|name| Some((name, env::var_os(name)?))))
+            .env("TZ", "UTC0")
             .stdin(OwnedFd::from(other_end))
             .stdout(Stdio::null())
             // Ctrl-C must not reach workers while the node drains.

@@ -41,6 +41,29 @@ fn a_function_sees_the_message_and_changes_it() {
     assert_eq!(attributes, [("b", "2"), ("seen", "17 2026-01-31T12:00:00Z key")]);
 }
 
+/// The first lines of `cases.js` say how `node.txt` is recorded.
+#[test]
+fn common_built_ins_have_the_results_of_node() {
+    let mut cases = instance(include_str!("tests/cases.js"));
+    let recorded: Vec<_> = include_str!("tests/node.txt").lines().collect();
+    assert!(recorded.len() > 1000);
+
+    let mut differences = String::new();
+    for (seed, expected) in recorded.into_iter().enumerate() {
+        let result = cases.call(&EncodedMessage::encode(seed.to_string().as_bytes(), [], ""), &metadata()).unwrap().unwrap();
+        if result.data() != expected.as_bytes() {
+            differences += &format!("Node.js: {expected}\nhere:    {}\n", String::from_utf8_lossy(result.data()));
+        }
+    }
+    assert!(differences.is_empty(), "{differences}");
+}
+
+#[test]
+fn a_function_with_an_unsupported_option_still_runs() {
+    let code = "function f() { return { data: (1234.5).toLocaleString('de-DE') }; }";
+    assert_eq!(call(code, &EncodedMessage::encode(b"x", [], "")).unwrap().unwrap().data(), b"1234.5");
+}
+
 #[test]
 fn a_message_of_ten_megabytes_passes() {
     let text = format!(r#"{{"text":"{}"}}"#, "\u{e9}x".repeat(3_333_300));

@@ -39,7 +39,8 @@ impl Plan {
         T: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
     {
-        let rejected = self.transforms_on_dead_letter_topics(document, target).await;
+        let mut rejected = self.transforms_on_dead_letter_topics(document, target).await;
+        rejected.extend(self.unsupported_locales());
         if !rejected.is_empty() {
             return Err(rejected);
         }

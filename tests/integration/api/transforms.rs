@@ -32,6 +32,7 @@ for_one_backend!(
     hostile_functions_leave_the_server_well,
     looping_functions_run_one_at_a_time_with_pauses,
     transforms_are_checked_when_they_are_set,
+    dates_are_in_utc_and_other_zones_are_rejected,
     transforms_can_be_checked_and_tried_over_rest,
 );
 for_one_backend!(
@@ -62,6 +63,42 @@ async fn shaped(api: &Api, set: impl FnOnce(&mut Subscription)) -> (String, Stri
         set(s);
     })
     .await
+}
+
+async fn dates_are_in_utc_and_other_zones_are_rejected(backend: Backend) {
+    let fixture = Fixture::try_start_in(backend, &[], |_| vec!["env".to_owned(), "TZ=JST-9".to_owned()]).unwrap();
+    let code = "function f(m) {
+        const time = new Date(m.data);
+        return { data: [time.toISOString(), time.getHours(), time.toLocaleDateString('en-US', { timeZone: 'UTC' })].join(' ') };
+    }";
+
+    for api in fixture.apis().await {
+        let (topic, subscription) = api.pair_with(|s| s.message_transforms = vec![udf("f", code)]).await;
+        for spelling in ["2026-05-04 10:20:30-07:00", "2026-05-04 10:20:30 -0700", "2026-05-04T17:20:30"] {
+            api.publish_texts(&topic, &[spelling]).await;
+            assert_eq!(api.take(&subscription).await.text(), "2026-05-04T17:20:30.000Z 17 5/4/2026", "{spelling}");
+        }
+
+        let message_transforms = vec![udf("f", &code.replace("UTC", "Asia/Tokyo"))];
+        let zoned = Topic { name: api.topic("zoned"), message_transforms: message_transforms.clone(), ..Default::default() };
+        let reader = Subscription { name: api.subscription("zoned"), topic, message_transforms, ..Default::default() };
+        for failure in [api.failure(zoned).await, api.failure(reader).await] {
+            assert!(failure.code == Code::FailedPrecondition && failure.message.contains("timeZone (line 3)"), "{failure:?}");
+        }
+    }
+}
+
+/// It opens no broker, so it cannot know whether the function is stored.
+#[test]
+fn check_config_only_warns_of_an_unsupported_locale() {
+    let directory = tempfile::tempdir().unwrap();
+    let function = json!({"functionName": "f", "code": "const f = (m) => ({ data: m.data.toLocaleUpperCase('tr') })"});
+    let topic = json!({"name": "projects/shop/topics/orders", "messageTransforms": [{"javascriptUdf": function}]});
+    std::fs::write(directory.path().join("preload.json"), json!({"topics": [topic]}).to_string()).unwrap();
+
+    let mut command = std::process::Command::new(crate::fixture::node::binary());
+    let output = command.args(["check-config", "--set", "PRELOAD_FILE=preload.json"]).current_dir(&directory).output().unwrap();
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("toLocaleUpperCase"), "{output:?}");
 }
 
 async fn a_topic_transforms_what_it_stores(backend: Backend) {
