@@ -36,7 +36,7 @@ const GENERIC_NAMES: [&str; 8] = ["AUTH", "BIND", "LOG", "LOG_FORMAT", "MAX_CONN
 
 /// One thing wrong with the settings, as one line that names the key, the value and the range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
+#[error("{}", text_file::brief(.0))]
 pub struct Wrong(String);
 
 /// The effective settings, and where each key's value came from.

@@ -65,7 +65,7 @@ impl IssuerSpec {
         let Some(path) = self.keys.as_deref().filter(|keys| !keys.contains("://")) else { return Ok(()) };
         let invalid = |reason: String| format!("AUTH_OIDC_ISSUERS: {}: {reason}", text_file::path::shown(Path::new(path)));
 
-        let text = text_file::read(path).map_err(|error| invalid(error.to_string()))?;
+        let text = read_key_file(path).map_err(invalid)?;
         serde_json::from_str::<KeySet>(&text).map(drop).map_err(|error| invalid(format!("not a JSON Web Key Set: {error}")))
     }
 }
@@ -222,11 +222,7 @@ impl Issuer {
 
     /// Reads JSON from a URL or a file.
     async fn read<T: DeserializeOwned>(&self, location: &str) -> Result<T, String> {
-        let text = if location.contains("://") {
-            self.get(location).await
-        } else {
-            text_file::read(location).map_err(|e| e.to_string())
-        };
+        let text = if location.contains("://") { self.get(location).await } else { read_key_file(location) };
         text.and_then(|text| serde_json::from_str(&text).map_err(|e| e.to_string())).map_err(|e| format!("{location}: {e}"))
     }
 
@@ -292,6 +288,11 @@ pub(super) struct Discovery {
 #[derive(Deserialize)]
 struct KeySet {
     keys: Vec<serde_json::Value>,
+}
+
+fn read_key_file(path: &str) -> Result<String, String> {
+    let text = text_file::read(path).map_err(|error| error.to_string())?;
+    text_file::check_small(&text, "JSON Web Keys").map(|()| text)
 }
 
 fn read_key(json: serde_json::Value) -> Option<(Option<String>, DecodingKey)> {

@@ -255,7 +255,7 @@ impl Mistake {
 }
 
 fn read(path: &Path) -> Result<(Written, Compiled), PolicyError> {
-    let wrong = |text: String| PolicyError(path.to_owned(), text);
+    let wrong = |text: String| PolicyError(path.to_owned(), text_file::brief(&text));
     let text = text_file::read_data(path).map_err(|e| wrong(e.to_string()))?;
     let extension = path.extension().and_then(|e| e.to_str()).unwrap_or_default().to_ascii_lowercase();
     match extension.as_str() {
@@ -286,6 +286,7 @@ fn parse_yaml(text: &str) -> Result<(Written, Compiled), String> {
 }
 
 fn parse_toml(text: &str) -> Result<(Written, Compiled), String> {
+    text_file::check_small(text, "TOML")?;
     let values = config::Config::builder().add_source(File::from_str(text, FileFormat::Toml)).build();
     let values = values.map_err(|error| text_file::explain(text, &error.to_string()))?;
     let written: Written = values.try_deserialize().map_err(|error| error.to_string())?;

@@ -96,6 +96,7 @@ pub(super) fn file(path: &Path, given: &mut Vec<Given>, wrong: &mut Vec<Wrong>) 
 fn parse(path: &Path) -> Result<Node, String> {
     let yaml = |text: &str| Node::read(text).map_err(|(place, why)| format!("{place}: {why}"));
     let toml = |text: &str| {
+        text_file::check_small(text, "TOML")?;
         let table =
             File::from_str(text, FileFormat::Toml).collect().map_err(|error| text_file::explain(text, &error.to_string()));
         table.map(|table| toml_node(text, "", ValueKind::Table(table)))

@@ -9,7 +9,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::util::text_file::reload_status::{self, FileKind};
+use crate::util::text_file::{
+    self,
+    reload_status::{self, FileKind},
+};
 
 /// How often files are looked at. They are small, and their content is what is compared: a time stamp may stay the same,
 /// and a mounted secret changes by its folder's link.
@@ -69,11 +72,9 @@ impl Watched {
             let error = match unreadable {
                 Some(error) if missing_looks == MISSING_LOOKS => Some(error),
                 None if is_due => {
-                    let outcome = reload().await;
-                    let reload = || outcome;
                     is_due = false;
                     looks_since_reload = 0;
-                    reload().err()
+                    reload().await.err().map(|error| text_file::brief(&error))
                 }
                 _ => continue,
             };
@@ -109,5 +110,5 @@ struct Look {
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
-    std::fs::read(path)
+    text_file::read_bytes(std::fs::File::open(path)?)
 }

@@ -17,6 +17,10 @@ use std::{
 
 /// The largest file that is read.
 const MAX_BYTES: u64 = 64 << 20;
+/// The largest text for a parser whose memory has no other bound. TOML's can take 200 times the size of its text.
+const MAX_SMALL_BYTES: usize = 1 << 20;
+/// What [`brief`] keeps of each end of an error.
+const KEPT_ERROR_BYTES: usize = 8 << 10;
 /// Spaces that text copied from a web page or a word processor can contain. Parsers take them for letters.
 pub(crate) const NO_BREAK_SPACES: [char; 3] = ['\u{a0}', '\u{2007}', '\u{202f}'];
 pub(crate) const NO_BREAK_SPACE_ADVICE: &str = "has a no-break space; replace it with a regular space";
@@ -75,11 +79,34 @@ pub(crate) fn is_stdin(path: &Path) -> bool {
 }
 
 pub(crate) fn read_from(source: impl Read) -> io::Result<String> {
+    decode(&read_bytes(source)?)
+}
+
+pub(crate) fn read_bytes(source: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if source.take(MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_BYTES {
         return Err(invalid(format!("the file is larger than {} MiB", MAX_BYTES >> 20)));
     }
-    decode(&bytes)
+    Ok(bytes)
+}
+
+/// Call before parsing a text in `format`, unless that is YAML or has a type of its own.
+pub(crate) fn check_small(text: &str, format: &str) -> Result<(), String> {
+    if text.len() > MAX_SMALL_BYTES {
+        Err(format!("a file of {format} is limited to {} MiB", MAX_SMALL_BYTES >> 20))
+    } else {
+        Ok(())
+    }
+}
+
+/// Omits the middle of a very long error, which may quote any part of a file.
+pub(crate) fn brief(error: &str) -> String {
+    let head = (KEPT_ERROR_BYTES..error.len()).find(|at| error.is_char_boundary(*at));
+    let tail = (0..error.len().saturating_sub(KEPT_ERROR_BYTES)).rfind(|at| error.is_char_boundary(*at));
+    match head.zip(tail) {
+        Some((head, tail)) if head < tail => format!("{} ... {}", &error[..head], &error[tail..]),
+        _ => error.to_owned(),
+    }
 }
 
 /// Removes a pair of quotes around a value.
@@ -152,6 +179,13 @@ mod tests {
         assert_eq!(node.value(), serde_json::json!({"a": "http://x/*\"", "c": [1]}));
         assert_eq!(node.find("c"), yaml::Place { line: 3, column: 9 });
         assert_eq!(read("a.yaml", "{a: http://x, b: 1 // 2}").value(), serde_json::json!({"a": "http://x", "b": "1 // 2"}));
+    }
+
+    #[test]
+    fn a_long_error_keeps_both_ends() {
+        let error = brief(&format!("port={}: must be a number", "é".repeat(1 << 20)));
+        assert!(error.len() < 3 * KEPT_ERROR_BYTES && error.starts_with("port=é") && error.ends_with("é: must be a number"));
+        assert_eq!(brief("short"), "short");
     }
 
     #[test]

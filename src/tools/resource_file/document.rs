@@ -16,6 +16,8 @@ use crate::{
     },
 };
 
+/// A wrong file could have millions of errors.
+const MAX_ERRORS: usize = 1000;
 /// Fields that the service sets and shows; a file made from what it shows may have them, and they mean nothing.
 const SHOWN_ONLY: [&str; 7] = [
     "state",
@@ -229,6 +231,11 @@ impl<'s> Reader<'s> {
     }
 
     fn refuse(&mut self, place: Place, why: &str) {
+        if self.wrong.len() >= MAX_ERRORS {
+            return;
+        }
+
+        let why = text_file::brief(why);
         let is_suspect = self.suspect_lines.binary_search(&place.line).is_ok();
         let advice = if is_suspect { format!(" (the line {NO_BREAK_SPACE_ADVICE})") } else { String::new() };
         self.wrong.push(format!("{}:{place}: {why}{advice}", self.source));
@@ -255,6 +262,10 @@ impl<'s> Reader<'s> {
     }
 
     fn resource(&mut self, kind: Kind, node: &Node) -> Option<Resource> {
+        if self.wrong.len() >= MAX_ERRORS {
+            return None;
+        }
+
         let mut coerced = node.clone();
         coerce(kind, &mut coerced);
         let node = &coerced;

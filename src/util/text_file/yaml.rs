@@ -1,10 +1,11 @@
 //! YAML, and JSON as part of it, with the place of everything.
 
 mod builder;
+mod json;
 
 use std::fmt;
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use serde_path_to_error::Segment;
 
@@ -60,6 +61,10 @@ pub enum Content {
 impl Node {
     /// Reads the documents of a text, except empty ones.
     pub fn documents(text: &str) -> Result<Vec<Self>, Error> {
+        if serde_json::from_str::<IgnoredAny>(text).is_ok() {
+            return builder::build_json(text);
+        }
+
         let mut text = with_whole_characters(text);
         for _ in 0..MAX_REPARSED_BYTES / text.len().max(1) {
             match builder::build(&text) {
@@ -288,6 +293,25 @@ mod tests {
             text += &format!("a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1);
         }
         assert_eq!(Node::read(&text).unwrap_err().1, "the file expands to more than 128 MiB");
+    }
+
+    #[test]
+    fn json_has_the_values_and_places_of_the_yaml_parser() {
+        let text = "{\"é\": [1.50, -2, 1e3, true, null, \"a\\\"\\n\\u00e9\", {}],\n  \"<<\": {\"b\":[[], \"\"]}}";
+        assert_eq!(format!("{:?}", builder::build_json(text).unwrap()), format!("{:?}", builder::build(text).unwrap()));
+        assert_eq!(
+            Node::read(r#"{"a": 1, "a": 2}"#).unwrap_err(),
+            (Place { line: 1, column: 10 }, r#"duplicate key "a""#.into())
+        );
+    }
+
+    #[test]
+    fn only_json_can_have_a_very_long_list_in_brackets() {
+        let items = "[],".repeat(builder::MAX_PENDING_MARKS / 3 + 1);
+        assert!(Node::read(&format!("[{items} 1]")).is_ok());
+
+        let (_, why) = Node::read(&format!("[{items} one]")).unwrap_err();
+        assert!(why.contains("is too long") && why.contains("expected value at line 1"), "{why}");
     }
 
     #[test]

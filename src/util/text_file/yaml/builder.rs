@@ -1,7 +1,11 @@
 //! Builds document trees from the parser's events: aliases, merge keys and the limits on both.
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    cell::Cell,
+    collections::{HashMap, HashSet},
+};
 
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use yaml_rust2::{
     Yaml,
@@ -9,25 +13,54 @@ use yaml_rust2::{
     scanner::{Marker, TScalarStyle},
 };
 
-use super::{Content, Error, Node, Place};
+use super::{Content, Error, Node, Place, json};
 use crate::util::text_file::{self, NO_BREAK_SPACE_ADVICE, NO_BREAK_SPACES};
 
 /// The deepest nesting of lists and maps, after aliases are expanded.
 const MAX_DEPTH: usize = 64;
 /// The most memory that the trees of one file may take. Aliases let a short file expand exponentially.
 const MAX_TREE_BYTES: usize = 128 << 20;
+/// The parser queues the tokens of a list or map in brackets until its end, at about 100 bytes each. Every token there is next to
+/// one of `MARKS`, so this many of them without an event bound the queue.
+pub(super) const MAX_PENDING_MARKS: usize = 1 << 19;
+const MARKS: [char; 14] = [',', '[', ']', '{', '}', ':', '?', '&', '*', '!', '#', '-', '"', '\''];
 const MERGE_KEY: &str = "<<";
 
 /// Returns the root of each document that is not empty.
 pub(super) fn build(text: &str) -> Result<Vec<Node>, Error> {
-    let mut parser = Parser::new_from_str(text);
-    let mut builder = Builder::default();
+    let pending = Cell::new(0);
+    let characters = text.chars().take_while(|character| {
+        pending.set(pending.get() + usize::from(MARKS.contains(character)));
+        pending.get() <= MAX_PENDING_MARKS
+    });
+    let mut parser = Parser::new(characters);
+    let (mut builder, mut last) = (Builder::default(), Place { line: 1, column: 1 });
+
     loop {
-        match parser.next_token().map_err(|error| (place(*error.marker()), explain(text, error.info())))? {
-            (Event::StreamEnd, _) => return Ok(builder.roots),
-            (event, marker) => builder.handle(event, place(marker))?,
+        let next = parser.next_token();
+        if pending.take() > MAX_PENDING_MARKS {
+            return Err((last, too_long(text)));
         }
+
+        let (event, marker) = next.map_err(|error| (place(*error.marker()), explain(text, error.info())))?;
+        if event == Event::StreamEnd {
+            return Ok(builder.roots);
+        }
+        last = place(marker);
+        builder.handle(event, last)?;
     }
+}
+
+/// The same for valid JSON.
+pub(super) fn build_json(text: &str) -> Result<Vec<Node>, Error> {
+    let mut builder = Builder::default();
+    json::read(text, |event, place| builder.handle(event, place))?;
+    Ok(builder.roots)
+}
+
+fn too_long(text: &str) -> String {
+    let as_json = serde_json::from_str::<IgnoredAny>(text).err().map(|error| format!(" ({error})")).unwrap_or_default();
+    format!("the next value is too long for YAML; write lists and maps without brackets, or make the file valid JSON{as_json}")
 }
 
 fn explain(text: &str, error: &str) -> String {
