@@ -22,6 +22,10 @@ admin_password_file: ""
 # Values: host names separated by commas, or empty
 admin_hosts: ""
 
+# Load balancers that may name a connection's client with the PROXY protocol, on every port. They may also omit it.
+# Values: IP addresses or networks such as 10.0.0.0/24, separated by commas, or empty
+proxy_protocol_from: ""
+
 # Certificate chain for HTTPS on ADMIN_ADDRESS and CONSOLE_ADDRESS; empty for plain HTTP. Reloaded automatically.
 # Values: the path of a PEM file, or empty
 admin_tls_cert_file: ""

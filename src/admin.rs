@@ -31,6 +31,7 @@ use crate::{
     connector::Connector,
     telemetry::{Counts, Ready, requests::Requests},
     tls::Acceptor,
+    util::proxy_protocol::Balancers,
 };
 
 /// The TLS configuration of each listener that has one.
@@ -56,6 +57,7 @@ pub(crate) struct Observed {
     pub exports: Option<Arc<Counts>>,
     pub pools: Option<Arc<Pools>>,
     pub tls: ListenerTls,
+    pub balancers: Balancers,
     pub start_error: StartError,
 }
 

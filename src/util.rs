@@ -3,6 +3,7 @@
 pub(crate) mod held_clock;
 pub(crate) mod lenient_base64;
 pub(crate) mod platform;
+pub(crate) mod proxy_protocol;
 pub(crate) mod retry;
 pub(crate) mod rfc3339;
 pub(crate) mod stderr;

@@ -140,6 +140,7 @@ impl Front {
             exports: exporting.counts(),
             pools: Some(pools.clone()),
             tls: tls.clone(),
+            balancers: config.api.balancers.clone(),
             start_error: start_error.clone(),
         };
         let admin = Admin::observing(readiness.probe(), requests, console, observed);

@@ -42,7 +42,7 @@ use crate::{
     connector::session::{HangUp, PING_INTERVAL},
     settings::Config,
     tls::{Acceptor, PeerName, ReadAhead},
-    util::platform,
+    util::{platform, proxy_protocol::Balancers},
 };
 
 /// The name that `LOG` filters use for this module.
@@ -87,6 +87,7 @@ pub struct Server {
 struct Shared {
     http1: http1::Builder,
     http2: http2::Builder<TokioExecutor>,
+    balancers: Balancers,
     tls: Option<Acceptor>,
     dispatch: Dispatch,
     stop: CancellationToken,
@@ -99,7 +100,8 @@ struct Shared {
 #[derive(Clone, Copy)]
 struct Socket {
     descriptor: RawFd,
-    address: Option<SocketAddr>,
+    /// The client's, also behind a load balancer that uses the PROXY protocol.
+    address: SocketAddr,
 }
 
 impl Server {
@@ -130,9 +132,8 @@ impl Server {
             .keep_alive_timeout(PING_TIMEOUT);
         let dispatch = dispatch.with_browser_guard(config);
         let retired = Retired::new(config.api.max_connections);
-        Self {
-            shared: Arc::new(Shared { http1, http2, tls, dispatch, stop, drain, max_age: config.max_connection_age(), retired }),
-        }
+        let (balancers, max_age) = (config.api.balancers.clone(), config.max_connection_age());
+        Self { shared: Arc::new(Shared { http1, http2, balancers, tls, dispatch, stop, drain, max_age, retired }) }
     }
 
     pub(super) fn retired(&self) -> Retired {
@@ -145,17 +146,24 @@ impl Server {
 
     /// Serves one connection to its end.
     pub(super) async fn serve(&self, stream: TcpStream, age: &Arc<Age>) {
-        let socket = Socket { descriptor: stream.as_raw_fd(), address: stream.peer_addr().ok() };
-        let outcome = match tokio::net::TcpStream::from_std(stream) {
-            Ok(stream) => match &self.shared.tls {
-                Some(tls) => self.serve_tls(tls, stream, socket, age).await,
-                None => self.serve_stream(stream, Peer::default(), socket, age).await,
-            },
-            Err(error) => Err(error.into()),
-        };
-        if let Err(error) = outcome {
+        if let Err(error) = self.serve_socket(stream, age).await {
             // Clients come and go as they like: of interest only when one is looked at closely.
             tracing::debug!(target: LOG_TARGET, %error, "connection ended");
+        }
+    }
+
+    async fn serve_socket(&self, stream: TcpStream, age: &Arc<Age>) -> Result<(), Ended> {
+        let mut stream = tokio::net::TcpStream::from_std(stream)?;
+        let address = tokio::select! {
+            biased;
+            client = self.shared.balancers.client(&mut stream) => client?,
+            () = self.shared.drain.cancelled() => return Ok(()),
+        };
+
+        let socket = Socket { descriptor: stream.as_raw_fd(), address };
+        match &self.shared.tls {
+            Some(tls) => self.serve_tls(tls, stream, socket, age).await,
+            None => self.serve_stream(stream, Peer::default(), socket, age).await,
         }
     }
 
@@ -173,7 +181,7 @@ impl Server {
             tls.accept(ReadAhead::new(stream)).await
         };
         let stream = tokio::select! {
-            stream = tls.handshakes.run(stream, handshake) => stream?,
+            stream = tls.handshakes.run(stream, socket.address, handshake) => stream?,
             () = self.shared.drain.cancelled() => return Ok(()),
         };
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -196,7 +204,7 @@ impl Server {
         };
         let io = TokioIo::new(io.for_protocol(protocol));
         let dispatch =
-            dispatch.for_peer(peer.at(address.map(|address| address.ip()))).with_client(Client { address, drain: drain.clone() });
+            dispatch.for_peer(peer.at(Some(address.ip()))).with_client(Client { address: Some(address), drain: drain.clone() });
 
         let closing = drain.child_token();
         let activity = Activity::default();

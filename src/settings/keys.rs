@@ -8,7 +8,7 @@ use crate::{
     broker::factory::declarations::{self, Declarations},
     connector::Scope,
     model::{TopicName, quota::Quota},
-    util::text_file::scalar::boolean,
+    util::{proxy_protocol::Balancers, text_file::scalar::boolean},
 };
 
 /// Prefix of a key's name in the environment.
@@ -86,6 +86,13 @@ pub static KEYS: &[Key] = &[
             store(&mut s.admin.hosts, value::texts(v).map(|names| names.iter().map(|n| n.to_ascii_lowercase()).collect()))
         },
         get: |s| s.admin.hosts.join(","),
+    },
+    Key {
+        name: "PROXY_PROTOCOL_FROM",
+        range: "IP addresses or networks such as 10.0.0.0/24, separated by commas, or empty",
+        about: "Load balancers that may name a connection's client with the PROXY protocol, on every port. They may also omit it.",
+        set: |s, v| store(&mut s.api.balancers, value::texts(v).and_then(|items| Balancers::parse(&items))),
+        get: |s| s.api.balancers.to_string(),
     },
     Key {
         name: "ADMIN_TLS_CERT_FILE",

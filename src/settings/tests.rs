@@ -80,6 +80,7 @@ fn each_range_ends_where_it_says() {
         ),
         ("PUSH_PROXY", &["", "http://proxy:3128", "http://me:p@ss@[::1]/"], &["proxy", "socks5://proxy:1", "http://proxy/a.pac"]),
         ("PUSH_NO_PROXY", &["", "localhost, .svc, *.corp.test,10.0.0.0/8,[::1]"], &["host:80", "10.0.0.0/33", "a b", "10.*"]),
+        ("PROXY_PROTOCOL_FROM", &["", "10.0.0.5, 10.1.0.0/16,[::1]"], &["balancer", "10.0.0.0/33", "10.0.0.5:80", "true"]),
         ("LIMIT_TOPICS", &["0", "1000000"], &["-1", "1000001"]),
         ("AUTH", &["", "off", "audit", "Audit"], &["on", "true"]),
         ("AUTH_ADMINS", &["", "serviceAccount:a@b, user:c@d", "allAuthenticatedUsers"], &["a@b", "serviceAccount:"]),

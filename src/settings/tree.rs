@@ -18,6 +18,7 @@ use crate::{
     model::TopicName,
     telemetry::TelemetryConfig,
     tls::{ClientAuth, ServerFiles},
+    util::proxy_protocol::Balancers,
 };
 
 /// Where metrics are served unless something else is said. On this address alone the server does without when it is taken,
@@ -111,6 +112,8 @@ pub(crate) struct ApiConfig {
     pub tls: ServerFiles,
     pub advertised_endpoint: String,
     pub cors_origins: Vec<String>,
+    /// Also applies to the admin port and the console's port.
+    pub balancers: Balancers,
     pub enable_reflection: bool,
     pub max_concurrent_streams: u32,
     pub max_connections: usize,
@@ -128,6 +131,7 @@ impl Default for ApiConfig {
             tls: ServerFiles::default(),
             advertised_endpoint: String::new(),
             cors_origins: Vec::new(),
+            balancers: Balancers::default(),
             enable_reflection: true,
             max_concurrent_streams: 65_536,
             max_connections: 16_384,

@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    net::SocketAddr,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
@@ -63,12 +64,11 @@ pub(crate) struct Handshakes {
 
 impl Handshakes {
     /// Runs a handshake with a timeout. A connection that sends nothing, such as a TCP health check, is not counted.
-    pub async fn run<T, F>(&self, stream: TcpStream, handshake: impl FnOnce(TcpStream) -> F) -> io::Result<T>
+    pub async fn run<T, F>(&self, stream: TcpStream, client: SocketAddr, handshake: impl FnOnce(TcpStream) -> F) -> io::Result<T>
     where
         F: Future<Output = io::Result<T>>,
     {
         let deadline = Instant::now() + TIMEOUT;
-        let client = stream.peer_addr()?;
         let port = stream.local_addr()?.port();
 
         let mut first = [0];

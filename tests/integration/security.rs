@@ -9,6 +9,7 @@ mod key_usage;
 mod leftovers;
 mod migration;
 mod monitoring;
+mod proxy_protocol;
 mod push;
 mod quotas;
 mod readers;

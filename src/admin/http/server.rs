@@ -1,6 +1,6 @@
 //! The HTTP server of the admin address.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Extension, Router,
@@ -32,6 +32,7 @@ use crate::{
     },
     telemetry::exposition,
     tls::{Acceptor, PeerName},
+    util::proxy_protocol::Balancers,
 };
 
 /// Connections at a time: some scrapers, some probes, some people.
@@ -78,12 +79,12 @@ impl Admin {
         loop {
             // The semaphore is never closed.
             let Ok(place) = room.clone().acquire_owned().await else { return };
-            let Ok((stream, peer)) = listener.accept().await else {
+            let Ok((stream, _)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            let tls = self.observed.tls.admin.clone();
-            let connection = serve_connection(stream, peer.ip().to_canonical(), is_on_console_address, tls, router.clone());
+            let (balancers, tls) = (self.observed.balancers.clone(), self.observed.tls.admin.clone());
+            let connection = serve_connection(stream, balancers, is_on_console_address, tls, router.clone());
             crate::util::task::spawn(async move {
                 if let Err(error) = connection.await {
                     tracing::debug!(%error, "admin connection failed");
@@ -96,14 +97,17 @@ impl Admin {
 
 /// Not `axum::serve`, which has neither TLS nor a timeout for request headers.
 async fn serve_connection(
-    stream: TcpStream,
-    address: IpAddr,
+    mut stream: TcpStream,
+    balancers: Balancers,
     is_on_console_address: bool,
     tls: Option<Acceptor>,
     router: Router,
 ) -> Result<(), BoxError> {
+    let client = balancers.client(&mut stream).await?;
+    let address = client.ip().to_canonical();
+
     let stream = match &tls {
-        Some(tls) => Either::Left(tls.handshakes.run(stream, |stream| tls.accept(stream)).await?),
+        Some(tls) => Either::Left(tls.handshakes.run(stream, client, |stream| tls.accept(stream)).await?),
         None => Either::Right(stream),
     };
 
