@@ -11,6 +11,7 @@ mod accounts;
 mod administrators;
 mod applied;
 pub(crate) mod arguments;
+mod broker;
 mod capacity;
 mod certificate;
 mod connection;
@@ -27,6 +28,7 @@ mod host;
 mod kubernetes;
 mod kustomization;
 mod manifests;
+mod redis;
 pub(super) mod review;
 pub(super) mod secrets;
 mod setup;
@@ -38,6 +40,7 @@ pub(super) use self::error::InitError;
 use self::{
     accounts::Account,
     arguments::{Common, Init, Secret},
+    broker::Broker,
     directory::{Directory, NewFile},
     kustomization::Kustomization,
     setup::{Platform, Setup},
@@ -88,7 +91,7 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
     let directory = Directory::lock(&common.directory)?;
     let setup = Setup::read(&common.directory)?;
     if given.site.encrypt && (!setup.site.encrypt || encryption::lacks_default_key(&directory)) {
-        let adds_database = setup.site.postgres.is_empty() && !given.site.postgres.is_empty();
+        let adds_database = Broker::of(&setup).is_none() && Broker::of(&given).is_some();
         let has_other_task = adds_database || !accounts.is_empty() || common.expires_in.is_some() || common.convert;
         return match (has_other_task, setup.site.encrypt) {
             (true, _) => Err(InitError::EncryptWithOtherChange),
@@ -96,9 +99,13 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
             (false, false) => encryption::add(&directory, setup, &given),
         };
     }
-    if growth::is_requested(&directory, &setup, &given, !accounts.is_empty()) {
+    if let Some(broker) = growth::requested(&directory, &setup, &given, !accounts.is_empty()) {
         let has_other_task = !accounts.is_empty() || common.expires_in.is_some() || common.convert;
-        return if has_other_task { Err(InitError::ConversionWithOtherTask) } else { growth::run(&directory, setup, &given) };
+        return if has_other_task {
+            Err(InitError::ConversionWithOtherTask)
+        } else {
+            growth::run(&directory, setup, &given, broker)
+        };
     }
     setup.check_unchanged(&given)?;
 
@@ -149,7 +156,10 @@ fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<St
     let mut files = certificate::files(setup)?;
     files.extend(accounts::files(setup, accounts, common.expires_in)?);
     files.push(NewFile::secret(PASSWORD, "the password of the console and the backups", random_password() + "\n"));
-    files.extend(database::files(setup)?);
+    let broker = Broker::of(setup);
+    if let Some(broker) = broker {
+        files.extend(broker.files(setup, &random_password())?);
+    }
     files.extend(setup.site.encrypt.then(encryption::file));
 
     let (platform_files, next) = match &setup.platform {
@@ -168,11 +178,12 @@ fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<St
     report.extend(listing("Keep these secrets out of it, and store a copy safely:", files.iter().filter(|file| file.is_secret)));
     report.push(format!("Made serviceAccount:{} an administrator of every project.", setup.admin_email()));
     report.extend(accounts.iter().map(Account::describe_grants).chain([String::new()]));
-    report.extend(database::advice(setup).into_iter().flat_map(|advice| [advice.to_owned(), String::new()]));
+    report
+        .extend(broker.and_then(|broker| broker.advice(setup)).into_iter().flat_map(|advice| [advice.to_owned(), String::new()]));
     report.extend(setup.site.encrypt.then(|| [encryption::ADVICE.to_owned(), String::new()]).into_iter().flatten());
 
     report.push("Next, for a new installation, run:".to_owned());
-    report.extend(commands(&common.directory, database::command(setup).into_iter().chain(next).collect()));
+    report.extend(commands(&common.directory, broker.map(Broker::command).into_iter().chain(next).collect()));
     Ok(report)
 }
 

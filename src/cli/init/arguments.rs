@@ -86,8 +86,9 @@ pub(crate) enum Secrets {
     Rotate {
         secret: Secret,
 
-        /// For the database: the URL with which psql reaches the primary to change the password
-        #[arg(long, value_name = "URL", required_if_eq("secret", "database"), value_parser = NonEmptyStringValueParser::new())]
+        /// For the database: the URL with which psql reaches the primary. For Redis: the URLs that redis-setup.sh takes
+        #[arg(long, value_name = "URL", value_parser = NonEmptyStringValueParser::new())]
+        #[arg(required_if_eq_any([("secret", "database"), ("secret", "redis")]))]
         admin_url: Option<String>,
 
         /// Do not verify that server by logging in with the current password, for example because it is lost
@@ -105,6 +106,8 @@ pub(crate) enum Secret {
     Tls,
     /// The database's URL and its password
     Database,
+    /// Redis's URL and its password
+    Redis,
     /// The keys that encrypt messages, which `landline encryption-keys` rotates
     Encryption,
 }
@@ -122,12 +125,33 @@ pub(crate) struct Site {
     pub admin: Option<String>,
 
     /// Store messages on these PostgreSQL servers, separated by commas, instead of the embedded broker; converts an existing directory
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_server)]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_postgres_server)]
     pub postgres: Vec<(String, u16)>,
 
     /// CA certificates (PEM) of the PostgreSQL servers; by default the system's
     #[arg(long, value_name = "FILE", requires = "postgres")]
     pub postgres_ca_file: Option<PathBuf>,
+
+    /// Store messages on this Redis or Valkey server instead of the embedded broker; converts an existing directory
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_server, conflicts_with = "postgres")]
+    pub redis: Vec<(String, Option<u16>)>,
+
+    /// --redis lists the Sentinels, separated by commas, that monitor the primary of this name
+    #[arg(long, value_name = "NAME", value_parser = parse_primary, requires = "redis", conflicts_with = "redis_cluster")]
+    pub redis_sentinel: Option<String>,
+
+    /// --redis lists servers of a Cluster, separated by commas
+    #[arg(long, requires = "redis")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub redis_cluster: bool,
+
+    /// CA certificates (PEM) of the Redis servers and Sentinels; by default the system's
+    #[arg(long, value_name = "FILE", requires = "redis")]
+    pub redis_ca_file: Option<PathBuf>,
+
+    /// Expect this name in all their certificates, if they announce IP addresses that the certificates lack
+    #[arg(long, value_name = "HOST", value_parser = parse_host_name, requires = "redis")]
+    pub redis_server_name: Option<String>,
 
     /// Encrypt the data of all messages, also in an existing installation. If the key is lost, so are the messages
     #[arg(long)]
@@ -224,14 +248,23 @@ fn parse_host_name(text: &str) -> Result<String, &'static str> {
     is_valid.then_some(name).ok_or("must be a DNS name such as pubsub.shop.example, not an IP address, a wildcard or a URL")
 }
 
+fn parse_primary(text: &str) -> Result<String, &'static str> {
+    let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    is_valid.then(|| text.to_owned()).ok_or("must be the name in `sentinel monitor`, with only letters, digits, ., - and _")
+}
+
+fn parse_postgres_server(text: &str) -> Result<(String, u16), &'static str> {
+    parse_server(text).map(|(host, port)| (host, port.unwrap_or(POSTGRES_PORT)))
+}
+
 /// Returns the host, with the brackets of an IPv6 address, and the port.
-fn parse_server(text: &str) -> Result<(String, u16), &'static str> {
+fn parse_server(text: &str) -> Result<(String, Option<u16>), &'static str> {
     const FORM: &str = "must be a host with an optional port, such as db1:5432 or [2001:db8::1]:5432";
 
     let text = text.trim();
     let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
-        Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0).ok_or(FORM)?),
-        None => (text, POSTGRES_PORT),
+        Some((host, port)) => (host, Some(port.parse::<u16>().ok().filter(|port| *port != 0).ok_or(FORM)?)),
+        None => (text, None),
     };
 
     let is_valid = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {

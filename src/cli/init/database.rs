@@ -6,53 +6,19 @@ use std::{
 };
 
 use super::{
-    InitError, certificate,
+    InitError,
+    broker::URL,
     directory::{Directory, NewFile},
     random_password,
     setup::Setup,
 };
 
-pub(super) const URL: &str = "broker-url";
-pub(super) const CA: &str = "postgres-ca.crt";
 pub(super) const MAX_SIZE: &str = "80GB";
 
-pub(super) const SCRIPT: &str = "database.sql";
+const SCRIPT: &str = "database.sql";
+pub(super) const COMMAND: &str = r#"psql "$DB_ADMIN_URL" -f database.sql"#;
 
-pub(super) fn files(setup: &Setup) -> Result<Vec<NewFile>, InitError> {
-    if setup.site.postgres.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    files_with(setup, &random_password())
-}
-
-/// The same for a directory in which an earlier run may have written them. Their password stays, because the role may have it by now.
-pub(super) fn files_for_existing(directory: &Directory, setup: &Setup) -> Result<Vec<NewFile>, InitError> {
-    let foreign = |name: &str| InitError::Exists(directory.join(name));
-    let password = if directory.has(URL) {
-        let url = directory.read(URL)?;
-        let password = split_url(&url).and_then(|parts| parts.credentials.strip_prefix("landline:"));
-        password.filter(|text| text.bytes().all(|byte| byte.is_ascii_alphanumeric())).ok_or_else(|| foreign(URL))?.to_owned()
-    } else {
-        random_password()
-    };
-
-    let mut files = files_with(setup, &password)?;
-    for file in files.iter_mut().filter(|file| file.name != URL && directory.has(&file.name)) {
-        let existing = directory.read(&file.name)?;
-        let is_ours = if file.name == SCRIPT { existing.contains(&password) } else { existing.trim() == file.content.trim() };
-        if !is_ours {
-            return Err(foreign(&file.name));
-        }
-        file.content = existing;
-    }
-
-    // The next run finds the password in the URL, so that file is written first.
-    files.sort_by_key(|file| file.name != URL);
-    Ok(files)
-}
-
-fn files_with(setup: &Setup, password: &str) -> Result<Vec<NewFile>, InitError> {
+pub(super) fn files(setup: &Setup, password: &str) -> Vec<NewFile> {
     let script = format!(
         "\\set ON_ERROR_STOP on
 CREATE ROLE landline LOGIN PASSWORD '{password}';
@@ -63,14 +29,10 @@ CREATE DATABASE landline OWNER landline;
         statistics = if has_standbys(setup) { "GRANT pg_read_all_stats TO landline;  -- to verify the standbys\n" } else { "" },
     );
 
-    let mut files = vec![
+    vec![
         NewFile::secret(SCRIPT, "creates the role and the database", script),
         NewFile::secret(URL, "the database's URL, with its password", url(setup, &format!(":{password}"))),
-    ];
-    if let Some(path) = &setup.site.postgres_ca_file {
-        files.push(NewFile::public(CA, "the database's CA certificates", certificate::certificates_in(path)?));
-    }
-    Ok(files)
+    ]
 }
 
 /// Gives the user of the URL a new password, in the database and then in the files. After an interruption between the two, the next
@@ -168,8 +130,4 @@ pub(super) fn advice(setup: &Setup) -> Option<&'static str> {
     (setup.site.postgres.len() == 1).then_some(
         "The database has one address, so DURABILITY is not set. If it has synchronous standbys, set it to replicas:1.",
     )
-}
-
-pub(super) fn command(setup: &Setup) -> Option<String> {
-    (!setup.site.postgres.is_empty()).then(|| r#"psql "$DB_ADMIN_URL" -f database.sql"#.to_owned())
 }

@@ -23,13 +23,15 @@ pub(crate) enum InitError {
     LifetimeWithoutKey,
     #[error("--add-admin needs a directory from `landline init`; name the first administrator with --admin")]
     AdminWithoutInstallation,
-    #[error("--postgres converts this directory, so nothing was changed; add keys or use --convert in a separate run")]
+    #[error("--postgres or --redis converts this directory, so nothing was changed; add keys or use --convert in a separate run")]
     ConversionWithOtherTask,
     #[error("add --encrypt to an existing directory in a run of its own, without flags that make other changes")]
     EncryptWithOtherChange,
     #[error("to rotate an encryption key, run `landline encryption-keys rotate NAME`, which keeps its earlier versions")]
     EncryptionRotation,
-    #[error("--admin-url applies only to the database")]
+    #[error("several addresses in --redis need --redis-sentinel NAME if they are Sentinels, or else --redis-cluster")]
+    SeveralRedisServers,
+    #[error("--admin-url applies only to the database and to Redis")]
     UnusedAdminUrl,
     #[error("this would print a secret on the terminal, so nothing was changed; add `| kubectl replace -f -`")]
     Terminal,
@@ -81,6 +83,8 @@ pub(crate) enum InitError {
     OtherNamespace { edited: String, recorded: String },
     #[error("this installation has no database")]
     NoDatabase,
+    #[error("this installation does not use Redis")]
+    NoRedis,
     #[error("this installation does not encrypt messages; to begin, run `landline init` again with --encrypt")]
     NoEncryption,
     #[error("{}: must begin with postgres://USER:PASSWORD@HOST/DATABASE, with only letters, digits, - and _ in the user", .0.display())]
@@ -91,6 +95,8 @@ pub(crate) enum InitError {
         "psql failed, so no file was changed. If the login with the password in broker-url failed, --admin-url names another installation's server, or this copy of broker-url is out of date; if the password is lost, add --force"
     )]
     Psql,
+    #[error("not every server has the new password, so no file was changed; if the password in broker-url is lost, add --force")]
+    RedisPassword,
 
     #[error("{} has a layout that this command can't edit, so nothing was changed; {change}, and run it again", path.display())]
     Layout { path: PathBuf, change: String },
@@ -117,6 +123,7 @@ impl InitError {
                 | Self::ConversionWithOtherTask
                 | Self::EncryptWithOtherChange
                 | Self::EncryptionRotation
+                | Self::SeveralRedisServers
                 | Self::UnusedAdminUrl
                 | Self::Terminal
                 | Self::MissingChart

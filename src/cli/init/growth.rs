@@ -1,19 +1,20 @@
-//! `landline init --postgres` in a directory with the embedded broker: changes its files so that applying them moves the data.
+//! `--postgres` or `--redis` in a directory with the embedded broker: changes its files so that applying them moves the data.
 //!
-//! One atomic write both selects the database and makes the nodes wait for the move, so no state of the directory serves an empty
-//! database. The record comes last, and a run that was interrupted can be repeated.
+//! One atomic write both selects the new broker and makes the nodes wait for the move, so no state of the directory serves an empty
+//! broker. The record comes last, and a run that was interrupted can be repeated.
 
 use serde_json::{Value, json};
 
 use super::{
     InitError,
-    arguments::Cluster,
+    arguments::{Cluster, Site},
+    broker::{Broker, Ca},
     database,
     directory::{Directory, NewFile},
     edit::Document,
     gitignore, host, kubernetes,
     kubernetes::VALUES,
-    kustomization,
+    kustomization, redis,
     setup::{Platform, RECORD, Setup},
     yaml,
 };
@@ -25,38 +26,54 @@ const KEPT: [&str; 4] = ["replicas", "max_size", "durability", "DURABILITY"];
 
 const AS_NODE: &str = "sudo -u landline env -C /var/lib/landline landline --config /etc/landline/landline.yaml";
 
-/// Whether `--postgres` asks for a conversion, or repeats one whose move may still be ahead.
-pub(super) fn is_requested(directory: &Directory, recorded: &Setup, given: &Setup, adds_keys: bool) -> bool {
+/// The new broker, if the flags ask for a conversion, or repeat one whose move may still be ahead.
+pub(super) fn requested(directory: &Directory, recorded: &Setup, given: &Setup, adds_keys: bool) -> Option<Broker> {
     let (name, key) = match recorded.platform {
         Platform::Host => (host::SETTINGS, HOST_SETTING),
         Platform::Kubernetes(_) => (VALUES, CHART_VALUE),
     };
     let is_moving = || Document::read(directory, name).is_ok_and(|file| is_set(&file.value()[key]));
 
-    !given.site.postgres.is_empty() && (recorded.site.postgres.is_empty() || (!adds_keys && is_moving()))
+    Broker::of(given).filter(|_| Broker::of(recorded).is_none() || (!adds_keys && is_moving()))
 }
 
 /// Returns the lines to print.
-pub(super) fn run(directory: &Directory, mut setup: Setup, given: &Setup) -> Result<Vec<String>, InitError> {
-    let is_converted = !setup.site.postgres.is_empty();
+pub(super) fn run(directory: &Directory, mut setup: Setup, given: &Setup, broker: Broker) -> Result<Vec<String>, InitError> {
+    let is_converted = Broker::of(&setup).is_some();
     if !is_converted {
-        setup.site.postgres.clone_from(&given.site.postgres);
-        setup.site.postgres_ca_file.clone_from(&given.site.postgres_ca_file);
+        let Site { postgres, postgres_ca_file, redis, redis_sentinel, redis_cluster, redis_ca_file, redis_server_name, .. } =
+            given.site.clone();
+        setup.site = Site {
+            postgres,
+            postgres_ca_file,
+            redis,
+            redis_sentinel,
+            redis_cluster,
+            redis_ca_file,
+            redis_server_name,
+            ..setup.site
+        };
     }
+    setup.check_complete()?;
     setup.check_unchanged(given)?;
 
     let mut report = if is_converted {
         vec!["This directory is already converted, so nothing was changed.".to_owned()]
     } else {
-        convert(directory, &setup)?
+        convert(directory, &setup, broker)?
     };
-    report.extend(database::advice(&setup).map(str::to_owned));
-    report.extend([String::new(), "Next, set max_size to about 70% of the database's disk, and move the data:".to_owned()]);
-    report.extend(super::commands(directory.path(), database::command(&setup).into_iter().chain(commands(&setup)).collect()));
+    report.extend(broker.advice(&setup).map(str::to_owned));
+
+    let next = match broker {
+        Broker::Postgres => "Next, set max_size to about 70% of the database's disk, and move the data:",
+        Broker::Redis => "Next, check that the backlog fits in Redis's memory, and move the data:",
+    };
+    report.extend([String::new(), next.to_owned()]);
+    report.extend(super::commands(directory.path(), [broker.command()].into_iter().chain(commands(&setup, broker)).collect()));
     Ok(report)
 }
 
-fn convert(directory: &Directory, setup: &Setup) -> Result<Vec<String>, InitError> {
+fn convert(directory: &Directory, setup: &Setup, broker: Broker) -> Result<Vec<String>, InitError> {
     let mut edits = match &setup.platform {
         Platform::Host => vec![(host::SETTINGS, settings(directory, setup)?)],
         Platform::Kubernetes(cluster) => release(directory, setup, cluster)?,
@@ -64,7 +81,8 @@ fn convert(directory: &Directory, setup: &Setup) -> Result<Vec<String>, InitErro
     let record = setup.record()?;
     edits.push((RECORD, record.content));
 
-    let mut files = database::files_for_existing(directory, setup)?;
+    let mut files = broker.files_for_existing(directory, setup)?;
+    let secrets: Vec<_> = files.iter().filter(|file| file.is_secret).map(|file| file.name.clone()).collect();
     if directory.has(gitignore::NAME) {
         files.insert(0, NewFile::public(gitignore::NAME, "", gitignore::completed(directory)?));
     } else {
@@ -77,9 +95,9 @@ fn convert(directory: &Directory, setup: &Setup) -> Result<Vec<String>, InitErro
 
     let public: Vec<_> = files.iter().filter(|file| !file.is_secret).map(|file| file.name.as_str()).collect();
     Ok(vec![
-        "Converted the directory to PostgreSQL. The keys, the certificate and the password are unchanged.".to_owned(),
+        format!("Converted the directory to {}. The keys, the certificate and the password are unchanged.", broker.title()),
         format!("Keep these changes in version control: {}.", public.join(", ")),
-        format!("Keep these secrets out of it, and store a copy safely: {}, {}.", database::URL, database::SCRIPT),
+        format!("Keep these secrets out of it, and store a copy safely: {}.", secrets.join(", ")),
     ])
 }
 
@@ -110,7 +128,7 @@ fn release(directory: &Directory, setup: &Setup, cluster: &Cluster) -> Result<Ve
         .map_err(|why| InitError::Invalid(directory.join(VALUES), format!("{why}. Nothing was changed")))?;
 
     let lines =
-        format!("{}{CHART_VALUE}: true  # nodes wait until a Job has copied the volume\n", kubernetes::postgres(setup, cluster));
+        format!("{}{CHART_VALUE}: true  # nodes wait until a Job has copied the volume\n", kubernetes::broker(setup, cluster));
     values.merge(&lines, &KEPT)?;
 
     let current = values.value();
@@ -123,15 +141,19 @@ fn release(directory: &Directory, setup: &Setup, cluster: &Cluster) -> Result<Ve
     if let Some(rule) = kubernetes::other_database_ports(setup) {
         values.include(&["networkPolicy", "extraEgress"], &rule)?;
     }
+    if Broker::of(setup) == Some(Broker::Redis) {
+        values.set(&["settings", "DURABILITY_DECLARATIONS"], &json!(redis::DECLARATION))?;
+        values.set(&["networkPolicy", "brokerPorts"], &json!(redis::ports(setup)))?;
+    }
 
     let mut edits = Vec::new();
-    if setup.site.postgres_ca_file.is_some() {
-        let name = format!("{}-postgres-ca", kubernetes::full_name(cluster));
+    if let Some(ca) = Ca::of(setup) {
+        let name = ca.config_map(cluster);
         values.include(&["extraVolumes"], &format!("{{name: {name}, configMap: {{name: {name}}}}}"))?;
-        values.include(&["extraVolumeMounts"], &format!("{{name: {name}, mountPath: /etc/postgres-ca, readOnly: true}}"))?;
+        values.include(&["extraVolumeMounts"], &format!("{{name: {name}, mountPath: {}, readOnly: true}}", ca.mount()))?;
 
         let mut objects = Document::read(directory, kustomization::NAME)?;
-        objects.include(&[kustomization::CONFIG_MAPS], &format!("{{name: {name}, files: [{}]}}", database::CA))?;
+        objects.include(&[kustomization::CONFIG_MAPS], &format!("{{name: {name}, files: [{}]}}", ca.file()))?;
         edits.push((kustomization::NAME, objects.text()));
     }
     edits.push((VALUES, values.text()));
@@ -146,7 +168,7 @@ fn check_values(values: &Value) -> Result<(), &'static str> {
         return Err("the change of mode would delete the volume; set persistence.whenDeleted to Retain, and apply that first");
     }
     if is_set(&values["restore"]["archive"]) {
-        return Err("restore.archive would be restored into the database; remove it first");
+        return Err("restore.archive would be restored into the new broker; remove it first");
     }
     Ok(())
 }
@@ -155,11 +177,10 @@ fn is_set(value: &Value) -> bool {
     !value.is_null() && *value != "" && *value != json!(false)
 }
 
-fn commands(setup: &Setup) -> Vec<String> {
+fn commands(setup: &Setup, broker: Broker) -> Vec<String> {
     let Platform::Kubernetes(cluster) = &setup.platform else {
-        let ca = if setup.site.postgres_ca_file.is_some() { format!(" {}", database::CA) } else { String::new() };
         return vec![
-            host::install(&format!("{}{ca} {}", database::URL, host::SETTINGS)),
+            host::install(&format!("{} {}", host::broker_files(setup), host::SETTINGS)),
             format!("{AS_NODE} check-config"),
             "sudo systemctl restart landline".to_owned(),
             format!("{AS_NODE} move"),
@@ -168,7 +189,7 @@ fn commands(setup: &Setup) -> Vec<String> {
 
     let namespace = kubernetes::namespace(cluster);
     vec![
-        "landline secrets print database | kubectl create -f -".to_owned(),
+        format!("{} | kubectl create -f -", broker.secret().print_command()),
         kustomization::APPLY.to_owned(),
         format!(r#"helm upgrade {} "$CHART" --namespace {namespace} -f {VALUES}"#, kubernetes::release(cluster)),
         format!("kubectl rollout status deployment/{} --namespace {namespace} --timeout 1h", kubernetes::full_name(cluster)),

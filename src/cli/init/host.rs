@@ -1,6 +1,14 @@
 //! The settings for deploy/systemd/landline.service, a backup timer, and the files for Prometheus.
 
-use super::{AUDIT_PROJECT, database, directory::NewFile, encryption, setup::Setup, yaml};
+use super::{
+    AUDIT_PROJECT,
+    broker::{Broker, Ca, URL},
+    database,
+    directory::NewFile,
+    encryption, redis,
+    setup::Setup,
+    yaml,
+};
 
 pub(super) const PORT: u16 = 8085;
 pub(super) const SETTINGS: &str = "landline.yaml";
@@ -65,13 +73,15 @@ pub(super) fn install(files: &str) -> String {
     format!("sudo install -o landline -m 600 -t /etc/landline {files}")
 }
 
+/// The files with which a node reaches a shared broker.
+pub(super) fn broker_files(setup: &Setup) -> String {
+    Ca::of(setup).map_or_else(|| URL.to_owned(), |ca| format!("{URL} {}", ca.file()))
+}
+
 pub(super) fn commands(setup: &Setup) -> Vec<String> {
     let mut install = install("tls.crt tls.key keys.json policy.yaml ca.crt password landline.yaml");
-    if !setup.site.postgres.is_empty() {
-        install += &format!(" {}", database::URL);
-    }
-    if setup.site.postgres_ca_file.is_some() {
-        install += &format!(" {}", database::CA);
+    if Broker::of(setup).is_some() {
+        install += &format!(" {}", broker_files(setup));
     }
     if setup.site.encrypt {
         install += &format!(" {}", encryption::FILE);
@@ -121,23 +131,33 @@ admin_tls_key_file: /etc/landline/tls.key
 }
 
 pub(super) fn broker(setup: &Setup) -> String {
-    if setup.site.postgres.is_empty() {
-        return "broker_url: embedded:/var/lib/landline/data\n".to_owned();
+    match Broker::of(setup) {
+        None => "broker_url: embedded:/var/lib/landline/data\n".to_owned(),
+        Some(Broker::Postgres) => postgres(setup),
+        Some(Broker::Redis) => format!(
+            "broker_url: {}
+broker_url_file: /etc/landline/{URL}  # supplies the password
+durability_declarations: {}  # redis-setup.sh sets it, but a node cannot verify it before Redis 7.2
+",
+            yaml(redis::url(setup, None)),
+            redis::DECLARATION
+        ),
     }
+}
 
+fn postgres(setup: &Setup) -> String {
     let mut url = format!("{}?sslmode=verify-full&max_size={}", database::url(setup, ""), database::MAX_SIZE);
-    if setup.site.postgres_ca_file.is_some() {
-        url += &format!("&sslrootcert=/etc/landline/{}", database::CA);
+    if let Some(ca) = Ca::of(setup) {
+        url += &format!("&sslrootcert={}", ca.path(setup));
     }
 
     format!(
         "# Set max_size to about 70% of the database's disk.
 broker_url: {}
-broker_url_file: /etc/landline/{}  # supplies the password
+broker_url_file: /etc/landline/{URL}  # supplies the password
 {}
 ",
         yaml(url),
-        database::URL,
         database::durability(setup, "durability")
     )
 }

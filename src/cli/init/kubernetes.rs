@@ -7,9 +7,10 @@ use serde_json::{Map, json};
 use super::{
     AUDIT_PROJECT,
     arguments::{Cluster, Secret},
+    broker::{Broker, Ca},
     database,
     directory::NewFile,
-    encryption, kustomization,
+    encryption, kustomization, redis,
     setup::Setup,
     yaml,
 };
@@ -78,7 +79,7 @@ pub(super) fn commands(setup: &Setup, cluster: &Cluster) -> Vec<String> {
         format!(r#"helm install {} "$CHART" --namespace {namespace} -f {VALUES}"#, release(cluster)),
         format!(
             "kubectl rollout status {}/{} --namespace {namespace} --timeout 5m",
-            if setup.site.postgres.is_empty() { "statefulset" } else { "deployment" },
+            if Broker::of(setup).is_none() { "statefulset" } else { "deployment" },
             full_name(cluster)
         ),
     ];
@@ -92,17 +93,28 @@ pub(super) fn commands(setup: &Setup, cluster: &Cluster) -> Vec<String> {
 }
 
 fn values(setup: &Setup, cluster: &Cluster) -> String {
-    let has_database = !setup.site.postgres.is_empty();
     let image = cluster.image.as_deref().map(image).unwrap_or_default();
-    let broker = if has_database { postgres(setup, cluster) } else { EMBEDDED.to_owned() };
-    let durability = if has_database { format!("  {}\n", database::durability(setup, "DURABILITY")) } else { String::new() };
+    let broker = broker(setup, cluster);
+    let durability = match Broker::of(setup) {
+        None => String::new(),
+        Some(Broker::Postgres) => format!("  {}\n", database::durability(setup, "DURABILITY")),
+        Some(Broker::Redis) => format!(
+            "  DURABILITY_DECLARATIONS: {}  # redis-setup.sh sets it, but a node cannot verify it before Redis 7.2\n",
+            redis::DECLARATION
+        ),
+    };
+    let egress = if Broker::of(setup) == Some(Broker::Redis) {
+        format!("  brokerPorts: {}  # of every Redis server and Sentinel\n", yaml(redis::ports(setup)))
+    } else {
+        other_database_ports(setup)
+            .map(|rule| format!("  extraEgress: [{rule}]  # the other database servers\n"))
+            .unwrap_or_default()
+    };
     let address = cluster.service_ip.map(|ip| format!(", clusterIP: {}", yaml(ip.to_string()))).unwrap_or_default();
 
     let name = full_name(cluster);
-    let mut volumes = vec![(format!("{name}-roles"), "/etc/landline-roles")];
-    if setup.site.postgres_ca_file.is_some() {
-        volumes.push((format!("{name}-postgres-ca"), "/etc/postgres-ca"));
-    }
+    let mut volumes = vec![(format!("{name}-roles"), "/etc/landline-roles".to_owned())];
+    volumes.extend(Ca::of(setup).map(|ca| (ca.config_map(cluster), ca.mount())));
     let sources: String =
         volumes.iter().map(|(name, _)| format!("  - {{name: {name}, configMap: {{name: {name}}}}}\n")).collect();
     let mounts: String =
@@ -151,9 +163,6 @@ backup: {{enabled: true, schedule: "0 3 * * *", keep: 7, persistence: {{size: 10
         endpoint = yaml(setup.endpoint()),
         admins = yaml(vec![format!("serviceAccount:{}", setup.admin_email())]),
         hosts = yaml(console_hosts(setup, cluster)),
-        egress = other_database_ports(setup)
-            .map(|rule| format!("  extraEgress: [{rule}]  # the other database servers\n"))
-            .unwrap_or_default(),
     )
 }
 
@@ -176,12 +185,17 @@ fn image(reference: &str) -> String {
     format!("image: {}\n", yaml(fields))
 }
 
-pub(super) fn postgres(setup: &Setup, cluster: &Cluster) -> String {
+pub(super) fn broker(setup: &Setup, cluster: &Cluster) -> String {
+    match Broker::of(setup) {
+        None => EMBEDDED.to_owned(),
+        Some(Broker::Postgres) => postgres(setup, cluster),
+        Some(Broker::Redis) => format!("mode: redis\nreplicas: 2\nredis:\n  urlSecret: {}\n", Secret::Redis.object(cluster)),
+    }
+}
+
+fn postgres(setup: &Setup, cluster: &Cluster) -> String {
     let port = setup.site.postgres.first().map(|(_, port)| *port).unwrap_or_default();
-    let ca = match setup.site.postgres_ca_file {
-        Some(_) => format!("    sslrootcert: /etc/postgres-ca/{}\n", database::CA),
-        None => String::new(),
-    };
+    let ca = Ca::of(setup).map(|ca| format!("    sslrootcert: {}\n", ca.path(setup))).unwrap_or_default();
 
     format!(
         "mode: postgres

@@ -1,4 +1,4 @@
-//! The objects that a clone applies: the public keys, the policy and the database's CA certificates.
+//! The objects that a clone applies: the public keys, the policy and the broker's CA certificates.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{
     InitError,
     arguments::{Cluster, Secret},
-    database,
+    broker::Ca,
     directory::NewFile,
     kubernetes,
     setup::Setup,
@@ -45,8 +45,8 @@ generatorOptions: {{disableNameSuffixHash: true}}
 ",
         namespace = yaml(kubernetes::namespace(cluster))
     );
-    if setup.site.postgres_ca_file.is_some() {
-        text += &format!("  - {{name: {name}-postgres-ca, files: [{}]}}\n", database::CA);
+    if let Some(ca) = Ca::of(setup) {
+        text += &format!("  - {{name: {}, files: [{}]}}\n", ca.config_map(cluster), ca.file());
     }
     NewFile::public(NAME, "applies the public keys and the policy", text)
 }

@@ -12,12 +12,13 @@ use clap::ValueEnum;
 use super::{
     InitError, PASSWORD,
     arguments::{Cluster, Secret, Secrets},
+    broker::URL,
     certificate::{self, CA, CHAIN, KEY},
     convert, database,
     directory::Directory,
     encryption, host, kubernetes,
     kustomization::{self, Kustomization},
-    random_password,
+    random_password, redis,
     setup::{Platform, Setup},
     yaml,
 };
@@ -32,7 +33,7 @@ impl Secret {
         match self {
             Self::Password => PASSWORD,
             Self::Tls => KEY,
-            Self::Database => database::URL,
+            Self::Database | Self::Redis => URL,
             Self::Encryption => encryption::FILE,
         }
     }
@@ -43,6 +44,7 @@ impl Secret {
             Self::Password => "console",
             Self::Tls => "tls",
             Self::Database => "postgres",
+            Self::Redis => "redis",
             Self::Encryption => "encryption",
         };
         format!("{}-{suffix}", kubernetes::full_name(cluster))
@@ -53,21 +55,27 @@ impl Secret {
         match self {
             Self::Password => &[(PASSWORD, PASSWORD)],
             Self::Tls => &[(CHAIN, CHAIN), (KEY, KEY), (CA, CA)],
-            Self::Database => &[("uri", database::URL)],
+            Self::Database => &[("uri", URL)],
+            Self::Redis => &[("url", URL)],
             Self::Encryption => &[(encryption::FILE, encryption::FILE)],
         }
     }
 
     /// `replace` fails in a cluster without the installation. Unlike `apply`, it leaves no annotation by which kubectl prunes.
     pub(super) fn replace_command(self) -> String {
+        format!("{} | kubectl replace -f -", self.print_command())
+    }
+
+    pub(super) fn print_command(self) -> String {
         let name = self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-        format!("landline secrets print {name} | kubectl replace -f -")
+        format!("landline secrets print {name}")
     }
 
     fn check_exists(self, setup: &Setup) -> Result<(), InitError> {
         match self {
             Self::Tls if setup.issuer().is_some() => Err(InitError::RenewedByCertManager),
             Self::Database if setup.site.postgres.is_empty() => Err(InitError::NoDatabase),
+            Self::Redis if setup.site.redis.is_empty() => Err(InitError::NoRedis),
             Self::Encryption if !setup.site.encrypt => Err(InitError::NoEncryption),
             _ => Ok(()),
         }
@@ -146,7 +154,13 @@ fn rotate(
         (Secret::Database, Some(url)) => {
             database::replace_password(directory, url, force)?;
             note("Replaced the password in the database and in its files. Store a copy of broker-url and database.sql safely.");
-            Ok(database::URL)
+            Ok(URL)
+        }
+        (Secret::Redis, Some(urls)) => {
+            redis::add_password(directory, urls, force)?;
+            note("Added a password in Redis, and wrote it to broker-url. Store a copy of that file safely.");
+            note(&format!("When every node has the file, remove the old password with `{}`.", redis::COMMAND));
+            Ok(URL)
         }
         (Secret::Encryption, _) => Err(InitError::EncryptionRotation),
         _ => Err(InitError::UnusedAdminUrl),

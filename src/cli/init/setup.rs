@@ -65,6 +65,9 @@ impl Setup {
         match &self.platform {
             Platform::Kubernetes(cluster) if cluster.namespace.is_none() => Err(InitError::MissingFlag("--namespace")),
             Platform::Host if self.site.name.is_empty() => Err(InitError::MissingFlag("--name")),
+            _ if self.site.redis.len() > 1 && self.site.redis_sentinel.is_none() && !self.site.redis_cluster => {
+                Err(InitError::SeveralRedisServers)
+            }
             _ => Ok(()),
         }
     }

@@ -1,6 +1,7 @@
 //! What `landline init` writes, keeps and rejects. tests/deploy, tests/docs/manual and tests/deploy/kubernetes run its results.
 
 mod growth;
+mod redis;
 
 use std::{
     collections::BTreeMap,
