@@ -3,6 +3,7 @@
 tests/deploy/kubernetes installs them, and tests/docs/manual runs those for a host.
 """
 
+import base64
 import json
 import os
 import re
@@ -121,6 +122,30 @@ class ProductionGuide(unittest.TestCase):
             for item in kustomization["secretGenerator"] + kustomization["configMapGenerator"]:
                 self.assertIn(item["name"], render(directory))
                 self.assertTrue(all((directory / file.split("=")[-1]).is_file() for file in item["files"]), item)
+
+    def test_the_pods_on_sentinel_get_the_url_its_ca_and_its_ports(self) -> None:
+        flags = "--redis s1,s2,s3:26380 --redis-sentinel main --redis-ca-file db-ca.crt"
+        init = "landline init kubernetes --namespace queues"
+        for script in (f"{init} {flags}", f"{init}; {init} {flags}"):
+            directory = self.new_directory(DATABASE_CA + script)
+            manifests = render(directory)
+            self.assertNotIn("WARNING", manifests)
+            objects = {item["kind"]: item for item in yaml.safe_load_all(manifests) if item["metadata"]["name"] == "landline"}
+            pod = objects["Deployment"]["spec"]["template"]["spec"]
+            variables = {item["name"].removeprefix("CONNECTORS_GCP_"): item for item in pod["containers"][0]["env"]}
+            self.assertEqual(variables["DURABILITY_DECLARATIONS"]["value"], "appendfsync-always")
+
+            source = variables["BROKER_URL"]["valueFrom"]["secretKeyRef"]
+            secrets = {item["metadata"]["name"]: item for item in yaml.safe_load_all(shell(directory, "landline secrets print"))}
+            url = base64.b64decode(secrets[source["name"]]["data"][source["key"]]).decode()
+            ca = Path(re.findall("tls_ca=([^&]+)", url)[0])
+
+            [mount] = [item["name"] for item in pod["containers"][0]["volumeMounts"] if item["mountPath"] == str(ca.parent)]
+            [name] = [item["configMap"]["name"] for item in pod["volumes"] if item["name"] == mount]
+            self.assertIn({"name": name, "files": [ca.name]}, load(directory / "kustomization.yaml")["configMapGenerator"])
+
+            ports = {item["port"] for rule in objects["NetworkPolicy"]["spec"]["egress"] for item in rule["ports"]}
+            self.assertLessEqual({6379, 26379, 26380}, ports)
 
     def test_git_ignores_exactly_the_files_that_only_their_owner_can_read(self) -> None:
         ignored = shell(self.directory, "git init --quiet; git ls-files --others --ignored --exclude-per-directory=.gitignore")
