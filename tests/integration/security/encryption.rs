@@ -2,6 +2,7 @@
 
 mod console;
 mod keys;
+mod outbound;
 mod rotation;
 mod site;
 
