@@ -154,6 +154,10 @@ auth_policy_file: ""
 # Values: the path of a file, or empty (keys.json in the embedded broker's directory)
 auth_keys_file: ""
 
+# Secret of at least 32 random characters, without which a copy of the broker is enough to create access tokens and push tokens. Must be the same on every node.
+# Values: the path of a file, or empty (signing-secret.key in the directory of AUTH_KEYS_FILE, if it exists)
+signing_secret_file: ""
+
 # OpenID Connect providers whose tokens are accepted.
 # Values: https:// URLs separated by commas, each optionally followed by = and a URL or file of its keys, or empty
 auth_oidc_issuers: ""

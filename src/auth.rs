@@ -259,9 +259,13 @@ impl Authenticator {
         self.mode
     }
 
-    /// From now on, access tokens are issued and accepted under the cluster's secret.
-    pub(crate) fn use_keyring(&self, keyring: Arc<crate::connector::secret::Keyring>) {
-        let _ = self.tokens.set(Tokens(keyring));
+    /// From now on, access tokens are issued and accepted under the cluster secret and the signing secret.
+    pub(crate) fn use_secrets(
+        &self,
+        keyring: Arc<crate::connector::secret::Keyring>,
+        signing: Option<Arc<crate::connector::secret::Signing>>,
+    ) {
+        let _ = self.tokens.set(Tokens { keyring, signing });
     }
 
     /// Replaces the registry. The tokens of removed keys are rejected immediately.

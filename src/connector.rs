@@ -30,7 +30,7 @@ use self::{
     peers::Peers,
     publish::Publisher,
     resources::{Resources, undo},
-    secret::Keyring,
+    secret::{Keyring, Signing, SigningSecret},
     supervisor::Supervisor,
     transforms::Transforms,
 };
@@ -102,6 +102,7 @@ pub(crate) struct NodeParts {
     /// Records spans; none where nothing is traced.
     pub tracer: Option<Arc<Tracer>>,
     pub encryption_keys: EncryptionKeys,
+    pub signing_secret: Option<SigningSecret>,
 }
 
 /// The Pub/Sub operations of one node, on one broker. The transports share it.
@@ -109,6 +110,8 @@ pub struct Connector {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
     pub(crate) supervisor: Supervisor,
+    /// `None` if the node has no signing secret.
+    pub(crate) signing: Option<Arc<Signing>>,
     pub(crate) encryption: Arc<Encryption>,
     pub(crate) observer: Arc<Observer>,
     pub(crate) peers: Arc<Peers>,
@@ -132,7 +135,8 @@ impl Connector {
         let pools = parts.pools.clone();
         broker.share_memory_with(&pools);
         let options = Arc::new(options);
-        let supervisor = Supervisor::new(broker.clone());
+        let supervisor = Supervisor::new(broker.clone(), parts.signing_secret.as_ref().map(SigningSecret::id));
+        let signing = Box::pin(Signing::open(&broker, &supervisor, parts.signing_secret.clone())).await?;
         let keyring = Keyring::open(&broker, &supervisor).await?;
         supervisor.membership.stranding.note_start().await;
         let encryption = Encryption::open(&broker, &supervisor, parts.encryption_keys.clone(), options.emulator).await?;
@@ -180,6 +184,7 @@ impl Connector {
             broker,
             options,
             supervisor,
+            signing,
             encryption,
             observer,
             peers,

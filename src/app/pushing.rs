@@ -39,6 +39,9 @@ impl Pushing {
         let pusher =
             Pusher::new(connector.clone(), issuer.clone(), &options, config.allows_loopback_push(), proxies, stop.clone())
                 .map_err(Error::Push)?;
+        if connector.signing.is_some() {
+            crate::util::task::spawn(issuer.clone().load_keys());
+        }
         Ok(Self { issuer, stop, task: crate::util::task::spawn(pusher.run()) })
     }
 

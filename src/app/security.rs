@@ -11,10 +11,10 @@ use crate::{
         self, AuthConfig, Authenticator, Guard, Mode, ProjectPolicies,
         sign_on::{SignOn, SignOnSettings},
     },
-    connector::Connector,
-    settings::Config,
+    connector::{Connector, secret::SigningSecret},
+    settings::{Config, keys::ENVIRONMENT_PREFIX},
     tls::Watched,
-    util::text_file::reload_status::FileKind,
+    util::text_file::{self, reload_status::FileKind},
 };
 
 /// What there is before the broker is ready.
@@ -58,7 +58,7 @@ impl Security {
     /// # Errors
     /// When the policies can't be read any more.
     pub async fn start(&self, connector: &Arc<Connector>) -> Result<Gate, Error> {
-        self.authenticator.use_keyring(connector.keyring().clone());
+        self.authenticator.use_secrets(connector.keyring().clone(), connector.signing.clone());
         // Before the file is read, so that no later change is missed.
         let watched = Watched::new([self.options.policy_file.clone()]);
         let guard = Guard::new(&self.options, self.authenticator.clone(), served_projects(&self.options)?, connector.clone());
@@ -74,6 +74,15 @@ impl Security {
         guard.quotas().ready().await;
         Ok(Gate::new(guard))
     }
+}
+
+pub(super) fn signing_secret(config: &Config) -> Result<Option<SigningSecret>, Error> {
+    let Some(path) = config.signing_secret_file() else { return Ok(None) };
+    let shown = text_file::path::shown(&path);
+    let invalid = |why: String| {
+        Error::File(format!("{ENVIRONMENT_PREFIX}SIGNING_SECRET_FILE={shown:?}: must be the path of a file, or empty: {why}"))
+    };
+    SigningSecret::read(&path).map(Some).map_err(invalid)
 }
 
 /// Opens the console, and follows the file of its password. Must be called on a tokio runtime.

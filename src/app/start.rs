@@ -50,6 +50,7 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
     config.broker.check_choice().map_err(Error::BrokerUrl)?;
     let exports = Exports::load(config)?;
     let encryption_keys = encryption::load(config)?;
+    let signing_secret = security::signing_secret(config)?;
 
     // The emulator's clock jumps on request, and the leases that this ends must expire.
     let expects_service = !config.connector.emulator;
@@ -69,6 +70,7 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
         destinations: exports.destinations(),
         tracer: context.tracer.clone(),
         encryption_keys,
+        signing_secret,
     };
     let connector = Connector::start(broker.clone(), options, parts).await.map_err(broker_error)?;
 

@@ -24,7 +24,7 @@ fn rig() -> Rig {
         Authenticator::new(&AuthConfig { mode: Some(Mode::Enforce), ..AuthConfig::default() }, "pubsub.shop:443").unwrap();
     let key_id = key.id.clone();
     authenticator.replace_keys(Registry { keys: vec![key] });
-    authenticator.use_keyring(crate::connector::secret::Keyring::fixed(7));
+    authenticator.use_secrets(crate::connector::secret::Keyring::fixed(7), None);
     Rig { file, key_id, authenticator }
 }
 

@@ -1,6 +1,9 @@
 //! Access tokens that Landline gives for a signed assertion (RFC 7523), and takes back.
 //!
 //! They are a statement and its MAC under the cluster's secret, so that every node knows them and none keeps them.
+//!
+//! Every archive has that secret, so the statement also has a *proof*: its MAC under the signing secret. A node without the signing
+//! secret ignores the proof, and so still accepts the tokens that clients have cached.
 
 use std::sync::Arc;
 
@@ -8,8 +11,8 @@ use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 
-use super::TokenError;
-use crate::connector::secret::Keyring;
+use super::{TokenError, jwt};
+use crate::connector::secret::{Keyring, Signing};
 
 /// Begins every access token, with its format.
 const PREFIX: &str = "ll1.";
@@ -27,8 +30,25 @@ pub struct Statement {
     pub expires: u64,
 }
 
+impl Statement {
+    fn proven_text(&self) -> String {
+        format!("{} {}", self.expires, self.key)
+    }
+}
+
+#[derive(Deserialize)]
+struct Body {
+    #[serde(flatten)]
+    statement: Statement,
+    #[serde(default)]
+    proof: String,
+}
+
 /// Makes and reads access tokens.
-pub(super) struct Tokens(pub Arc<Keyring>);
+pub(super) struct Tokens {
+    pub keyring: Arc<Keyring>,
+    pub signing: Option<Arc<Signing>>,
+}
 
 /// Tokens have a key of their own, so that their MACs reveal nothing about others under the same secret.
 fn derive_key(secret: &[u8]) -> hmac::Key {
@@ -38,11 +58,11 @@ fn derive_key(secret: &[u8]) -> hmac::Key {
 
 impl Tokens {
     fn current_key(&self) -> hmac::Key {
-        derive_key(self.0.current().as_bytes())
+        derive_key(self.keyring.current().as_bytes())
     }
 
     fn previous_key(&self) -> Option<hmac::Key> {
-        self.0.previous().map(|secret| derive_key(secret.as_bytes()))
+        self.keyring.previous().map(|secret| derive_key(secret.as_bytes()))
     }
 
     /// True for what looks like an access token of Landline.
@@ -52,7 +72,13 @@ impl Tokens {
 
     /// A token for a statement.
     pub fn write(&self, statement: &Statement) -> String {
-        let body = URL_SAFE_NO_PAD.encode(serde_json::json!(statement).to_string());
+        let mut body = serde_json::json!(statement);
+        if let Some(signing) = &self.signing {
+            let proof = hmac::sign(&signing.secret.token_key(), statement.proven_text().as_bytes());
+            body["proof"] = URL_SAFE_NO_PAD.encode(proof.as_ref()).into();
+        }
+
+        let body = URL_SAFE_NO_PAD.encode(body.to_string());
         let mac = hmac::sign(&self.current_key(), body.as_bytes());
         format!("{PREFIX}{body}.{}", URL_SAFE_NO_PAD.encode(mac.as_ref()))
     }
@@ -71,7 +97,19 @@ impl Tokens {
         }
 
         let body = URL_SAFE_NO_PAD.decode(body).map_err(|_| TokenError::Malformed)?;
-        serde_json::from_slice(&body).map_err(|_| TokenError::Malformed)
+        let Body { statement, proof } = serde_json::from_slice(&body).map_err(|_| TokenError::Malformed)?;
+        let Some(signing) = &self.signing else { return Ok(statement) };
+
+        let proof = URL_SAFE_NO_PAD.decode(proof).map_err(|_| TokenError::Malformed)?;
+        if hmac::verify(&signing.secret.token_key(), statement.proven_text().as_bytes(), &proof).is_ok() {
+            return Ok(statement);
+        }
+        if signing.is_required() {
+            return Err(TokenError::Signature);
+        }
+
+        // A connection remembers its caller until the token expires, and anyone with an archive could have chosen that time.
+        Ok(Statement { expires: statement.expires.min(jwt::now() + LIFE_SECONDS), ..statement })
     }
 }
 
@@ -82,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_token_is_read_by_the_cluster_that_made_it_and_only_unchanged() {
-        let (own, other) = (Tokens(Keyring::fixed(1)), Tokens(Keyring::fixed(2)));
+        let [own, other] = [1, 2].map(|byte| Tokens { keyring: Keyring::fixed(byte), signing: None });
         let statement = Statement { key: "k".into(), expires: 7 };
         let token = own.write(&statement);
         assert!(Tokens::is_own(&token));

@@ -62,6 +62,20 @@ pub(crate) fn decode<T: DeserializeOwned>(record: &Record) -> Result<T, Connecto
     serde_json::from_slice::<Read<T>>(&record.body).map(|read| read.resource).map_err(damaged)
 }
 
+/// A field beside `format` and `resource`. Releases that do not know it still read the record, and restore an archive with it.
+pub(crate) fn field<T: DeserializeOwned>(record: &Record, name: &str) -> Option<T> {
+    let document: serde_json::Value = serde_json::from_slice(&record.body).ok()?;
+    T::deserialize(document.get(name)?).ok()
+}
+
+/// The body of a record with such a [`field`].
+pub(crate) fn with_field(body: &[u8], name: &str, value: &impl Serialize) -> Result<Bytes, ConnectorError> {
+    let failed = |error: serde_json::Error| ConnectorError::Internal(format!("cannot set the field {name} of a record: {error}"));
+    let mut document: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(body).map_err(failed)?;
+    document.insert(name.to_owned(), serde_json::to_value(value).map_err(failed)?);
+    Ok(serde_json::Value::Object(document).to_string().into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

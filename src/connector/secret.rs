@@ -1,7 +1,9 @@
 //! The cluster's secret: keys the MACs of ack ids and page tokens, the same on every node of one store.
 
+mod file;
 mod keyring;
 mod seal;
+mod signing;
 
 use std::fmt;
 
@@ -9,7 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use rand::TryRngCore;
 
-pub(crate) use self::{keyring::Keyring, seal::Seal};
+pub(crate) use self::{file::SigningSecret, keyring::Keyring, seal::Seal, signing::Signing};
 use super::{
     ConnectorError,
     cluster::records::{self, ABSENT, SECRET},

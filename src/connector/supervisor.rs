@@ -25,8 +25,13 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new(broker: Arc<dyn Engine>) -> Self {
-        let membership = Arc::new(Membership::new(broker.clone()));
+    pub fn new(broker: Arc<dyn Engine>, signing_id: Option<String>) -> Self {
+        let mut membership = Membership::new(broker.clone());
+        if let Some(id) = signing_id {
+            membership.instance.add_signing_id(&id);
+        }
+
+        let membership = Arc::new(membership);
         let supervisor = Self {
             broker,
             draining: CancellationToken::new(),

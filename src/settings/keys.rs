@@ -13,6 +13,8 @@ use crate::{
 
 /// Prefix of a key's name in the environment.
 pub const ENVIRONMENT_PREFIX: &str = "CONNECTORS_GCP_";
+/// The file that `SIGNING_SECRET_FILE` defaults to.
+pub(crate) const SIGNING_SECRET_NAME: &str = "signing-secret.key";
 
 /// One thing that can be set.
 pub struct Key {
@@ -324,6 +326,14 @@ pub static KEYS: &[Key] = &[
                 automatically.",
         set: |s, v| store(&mut s.auth.keys_file, text(v).map(Into::into)),
         get: |s| s.auth.keys_file.display().to_string(),
+    },
+    Key {
+        name: "SIGNING_SECRET_FILE",
+        range: "the path of a file, or empty (signing-secret.key in the directory of AUTH_KEYS_FILE, if it exists)",
+        about: "Secret of at least 32 random characters, without which a copy of the broker is enough to create access tokens and \
+                push tokens. Must be the same on every node.",
+        set: |s, v| store(&mut s.signing_secret_file, text(v).map(Into::into)),
+        get: |s| s.signing_secret_file.display().to_string(),
     },
     Key {
         name: "AUTH_OIDC_ISSUERS",

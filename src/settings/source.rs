@@ -37,7 +37,7 @@ pub(super) const PRODUCT_PREFIX: &str = "LANDLINE_";
 
 /// These settings can also have the prefix `LANDLINE_`. The Helm chart uses it, because its image may be of an earlier release,
 /// which rejects an unknown variable with the usual prefix.
-pub(super) const CHART_KEYS: [&str; 2] = ["BROKER_URL_FILE", "OTLP_HEADERS_FILE"];
+pub(super) const CHART_KEYS: [&str; 3] = ["BROKER_URL_FILE", "OTLP_HEADERS_FILE", "SIGNING_SECRET_FILE"];
 
 /// Whether Kubernetes has set the variable for a Service, as in `LANDLINE_PORT=tcp://10.0.0.1:8085`.
 pub(super) fn is_service_link(name: &str, value: &str) -> bool {

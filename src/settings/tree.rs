@@ -43,6 +43,7 @@ pub(crate) struct Config {
     pub audit_topic: Option<TopicName>,
     pub exports_file: PathBuf,
     pub encryption_keys_file: PathBuf,
+    pub signing_secret_file: PathBuf,
     /// In bytes. 0 means the container's limit.
     pub memory_limit: u64,
 }
@@ -91,6 +92,14 @@ impl Config {
             Some(directory) if self.auth.keys_file.as_os_str().is_empty() => directory.join("keys.json"),
             _ => self.auth.keys_file.clone(),
         }
+    }
+
+    /// The default needs no setting, which an earlier release would reject after a rollback.
+    pub fn signing_secret_file(&self) -> Option<PathBuf> {
+        if !self.signing_secret_file.as_os_str().is_empty() {
+            return Some(self.signing_secret_file.clone());
+        }
+        Some(self.auth.keys_file.parent()?.join(super::keys::SIGNING_SECRET_NAME)).filter(|path| path.exists())
     }
 
     /// Sets the process's memory limit. Must be called before a broker is opened.

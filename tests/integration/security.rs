@@ -21,6 +21,7 @@ mod revoking;
 mod roles;
 mod secrets;
 mod sign_on;
+mod signing;
 mod site;
 mod teams;
 mod tls;

@@ -21,6 +21,8 @@ pub(super) const LIFE_MS: u64 = 8000;
 const RENEWAL_POLL: Duration = Duration::from_millis(100);
 /// Release 0.10.0 takes a node without this for one that cannot decrypt, and keeps neither the pulse nor the use of keys.
 const PULSE_MARK: &str = "+pulse";
+/// Precedes the ID of the node's signing secret.
+const SIGNING_MARK: &str = "+s";
 
 /// A role that a node announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +49,16 @@ pub struct Instance(pub String);
 impl Instance {
     pub(super) fn random() -> Self {
         Self(format!("{:016x}{VERSION_MARK}{}{PULSE_MARK}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
+    }
+
+    pub(in crate::connector) fn add_signing_id(&mut self, id: &str) {
+        self.0 = self.0.replacen(VERSION_MARK, &format!("{SIGNING_MARK}{id}{VERSION_MARK}"), 1);
+    }
+
+    /// Empty if the node has no signing secret.
+    pub(in crate::connector) fn signing_id(&self) -> &str {
+        let unversioned = self.0.split(VERSION_MARK).next().unwrap_or_default();
+        unversioned.split_once(SIGNING_MARK).map_or("", |(_, id)| id)
     }
 
     pub(super) fn record_name(&self, function: Function) -> String {

@@ -39,6 +39,15 @@ struct Stored {
     is_last: bool,
     /// Oldest first.
     outages: Vec<Outage>,
+    /// The ID of the signing secret of the node that last renewed the pulse. A release without such secrets drops the field.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    signing_id: String,
+}
+
+/// The ID of the signing secret of the node that served last, which is empty if it had none. `None` if that is not known.
+pub(in crate::connector) async fn last_signing_id(broker: &dyn Engine) -> Result<Option<String>, EngineError> {
+    let found = broker.get(Kind::System, PULSE).await?;
+    Ok(found.and_then(|found| record::decode::<Stored>(&found).ok()).map(|stored| stored.signing_id))
 }
 
 impl Stored {
@@ -69,6 +78,7 @@ pub(crate) struct Pulse {
     broker: Arc<dyn Engine>,
     is_shared: bool,
     max_life_ms: u64,
+    signing_id: String,
     /// The record, with what this node knows in addition.
     stored: Stored,
     version: u64,
@@ -80,7 +90,15 @@ impl Pulse {
     pub async fn read(broker: Arc<dyn Engine>, max_life_ms: u64) -> Result<Self, ConnectorError> {
         let stored = Stored { served_ms: broker.outages().recovered_ms, ..Stored::default() };
         let is_shared = broker.capabilities().multiple_nodes;
-        let mut pulse = Self { broker, is_shared, max_life_ms, stored, version: ABSENT, stage: Stage::Interrupted };
+        let mut pulse = Self {
+            broker,
+            is_shared,
+            max_life_ms,
+            signing_id: String::new(),
+            stored,
+            version: ABSENT,
+            stage: Stage::Interrupted,
+        };
 
         pulse.refresh().await?;
         pulse.tell_engine();
@@ -89,6 +107,7 @@ impl Pulse {
 
     /// Call when the node is about to serve, because the grace begins now.
     pub async fn start(mut self, supervisor: &Supervisor) {
+        supervisor.membership.instance.signing_id().clone_into(&mut self.signing_id);
         self.beat(true).await;
 
         let draining = supervisor.draining.clone();
@@ -194,6 +213,7 @@ impl Pulse {
             return Err(EngineError::Unavailable("a shard is unreachable".into()));
         }
 
+        let next = Stored { signing_id: self.signing_id.clone(), ..next };
         let body = record::encode(&next).map_err(|error| EngineError::Unavailable(error.to_string()))?;
         match records::write(self.broker.as_ref(), PULSE, self.version, body).await {
             Ok(version) => self.version = version,

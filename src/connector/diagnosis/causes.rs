@@ -616,6 +616,12 @@ causes! {
             see: "the [runbook](runbooks.md#landlineencryptionkeysdiffer)",
             metric: "`landline_encryption_keys_differ`",
         }
+        SIGNING_SECRETS_DIFFER {
+            name: "signing_secrets_differ",
+            when: "The running nodes do not all have the same signing secret, so a copy of the broker is enough to create tokens.",
+            remedy: "Give every node the same `SIGNING_SECRET_FILE` and a release that reads it, and restart the nodes that lacked it.",
+            metric: "None",
+        }
         FILE_NOT_RELOADED {
             name: "file_not_reloaded",
             when: "A file that a node reloads is invalid or missing, so the node uses its last valid version.",

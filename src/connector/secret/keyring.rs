@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The lifetime of an access token.
-const PREVIOUS_VALID_MS: u64 = 3_600_000;
+pub(super) const PREVIOUS_VALID_MS: u64 = 3_600_000;
 
 #[derive(Serialize, Deserialize)]
 struct StoredPrevious {

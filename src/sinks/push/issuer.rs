@@ -71,6 +71,13 @@ impl Issuer {
         Self { keys: Keys::new(connector.clone()), connector, url, tokens: Mutex::default() }
     }
 
+    /// Loads the keys before their first use, so that the replacement of those in plain text begins.
+    pub(crate) async fn load_keys(self: Arc<Self>) {
+        if let Err(error) = self.keys.current().await {
+            tracing::debug!(%error, "cannot load the signing keys");
+        }
+    }
+
     /// The document at a path that [has one](has_page).
     ///
     /// # Errors

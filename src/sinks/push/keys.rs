@@ -1,5 +1,8 @@
 //! The keys that sign push tokens. They are a system record of the broker, so that every node signs with the same ones and
 //! answers for those of the others. If the broker loses keys, the nodes that know them add them again: receivers have cached them.
+//!
+//! While every node has the same signing secret, new keys are encrypted with it, and the keys in plain text are retired as soon as
+//! receivers allow. When a node without that secret joins, the others store the keys in plain text again, so that it can sign.
 
 use std::{
     sync::Arc,
@@ -17,8 +20,12 @@ use tokio::sync::Mutex;
 
 use crate::{
     auth::jwt::SigningKey,
-    broker::{Change, Effect, EngineError, Expect, Kind},
-    connector::{Connector, ConnectorError, cluster::records::PUSH_KEYS, record},
+    broker::{Change, Effect, EngineError, Expect, Kind, Record},
+    connector::{
+        Connector, ConnectorError,
+        cluster::records::{PUSH_KEYS, SECRET},
+        record,
+    },
 };
 
 /// A new key is drawn when the newest is this old; Google's are about as old.
@@ -28,6 +35,10 @@ const ROTATION_MS: u64 = 7 * 86_400_000;
 const LEAD_MS: u64 = 2 * JWKS_SECONDS * 1000;
 /// A key stays in the set for this long after its successor took over; its tokens live for an hour.
 const REST_MS: u64 = 86_400_000;
+/// The same for a key that archives have in plain text, once an encrypted key has taken over.
+const EXPOSED_REST_MS: u64 = 3_600_000;
+/// The field of the record that has the encrypted keys.
+const ENCRYPTED: &str = "encrypted";
 /// How long verifiers may remember the key set.
 pub const JWKS_SECONDS: u64 = 3600;
 /// How often the record is read again.
@@ -42,6 +53,9 @@ struct Stored {
     /// PKCS #8 in base64.
     pkcs8: String,
     created_ms: u64,
+    /// The broker has never had the key in plain text.
+    #[serde(skip)]
+    is_encrypted: bool,
 }
 
 /// A key that can sign.
@@ -96,13 +110,18 @@ impl Keys {
 
     fn follow(self: &Arc<Self>) {
         let keys = Arc::downgrade(self);
-        self.connector.supervisor.follow_records(PUSH_KEYS, move || {
+        let refresh = move || {
             let keys = keys.upgrade();
             async move {
                 let Some(keys) = keys else { return Ok(()) };
                 keys.refresh(&mut *keys.known.lock().await).await.map(drop)
             }
-        });
+        };
+
+        if self.connector.signing.is_some() {
+            self.connector.supervisor.follow_records(SECRET, refresh.clone());
+        }
+        self.connector.supervisor.follow_records(PUSH_KEYS, refresh);
     }
 
     async fn refresh(&self, known: &mut Option<(Instant, Arc<KeySet>)>) -> Result<Arc<KeySet>, ConnectorError> {
@@ -117,43 +136,85 @@ impl Keys {
         for _ in 0..TRIES {
             let now_ms = self.connector.real_time_ms();
             let (stored, expect) = match broker.get(Kind::System, PUSH_KEYS).await? {
-                Some(found) => (record::decode::<Vec<Stored>>(&found)?, Expect::Version(found.version)),
+                Some(found) => (self.decode(&found)?, Expect::Version(found.version)),
                 None => (Vec::new(), Expect::Absent),
             };
-            let merged = merged(&stored, known);
-            let next = rotated(&merged, now_ms).await?.unwrap_or(merged);
+            let may_encrypt = match &self.connector.signing {
+                Some(signing) => signing.is_shared().await?,
+                None => false,
+            };
+
+            let mut merged = merged(&stored, known);
+            merged.iter_mut().for_each(|key| key.is_encrypted &= may_encrypt);
+            let next = rotated(&merged, now_ms, may_encrypt).await?.unwrap_or(merged);
             if next == stored {
                 return KeySet::read(&stored);
             }
 
-            let (kind, name, body) = (Kind::System, PUSH_KEYS.to_owned(), Some(record::encode(&next)?));
-            let change = Change::new(kind, name, expect, body, Effect::None);
-            match broker.change(record::preserve_unknown_fields::<Vec<Stored>>(broker.as_ref(), change).await?).await {
+            match broker.change(self.change(&stored, &next, expect).await?).await {
                 Ok(_) => return KeySet::read(&next),
                 // Another node was first.
                 Err(EngineError::Conflict(_)) => {}
+                // Pushes must continue, because they free space.
+                Err(EngineError::Full(_)) if !stored.is_empty() => return KeySet::read(&stored),
                 Err(error) => return Err(error.into()),
             }
         }
         Err(ConnectorError::Contended)
     }
+
+    /// The keys that this node can read, oldest first.
+    fn decode(&self, found: &Record) -> Result<Vec<Stored>, ConnectorError> {
+        let decrypt = || -> Option<Vec<Stored>> {
+            let encrypted = STANDARD.decode(record::field::<String>(found, ENCRYPTED)?).ok()?;
+            serde_json::from_slice(&self.connector.signing.as_ref()?.secret.decrypt(&encrypted)?).ok()
+        };
+
+        let mut keys: Vec<Stored> = record::decode(found)?;
+        keys.extend(decrypt().into_iter().flatten().map(|key| Stored { is_encrypted: true, ..key }));
+        keys.sort_by_key(|key| key.created_ms);
+        Ok(keys)
+    }
+
+    /// Keeps keys that another secret has encrypted, unless this node has encrypted keys of its own.
+    async fn change(&self, stored: &[Stored], next: &[Stored], expect: Expect) -> Result<Change, ConnectorError> {
+        let (encrypted, plain): (Vec<&Stored>, Vec<&Stored>) = next.iter().partition(|key| key.is_encrypted);
+        let change = Change::new(Kind::System, PUSH_KEYS.to_owned(), expect, Some(record::encode(&plain)?), Effect::None);
+        let mut change = record::preserve_unknown_fields::<Vec<Stored>>(self.connector.engine().as_ref(), change).await?;
+
+        if let (Some(signing), Some(body)) = (&self.connector.signing, &mut change.body)
+            && stored.iter().chain(next).any(|key| key.is_encrypted)
+        {
+            let field = serde_json::to_vec(&encrypted).ok().and_then(|json| signing.secret.encrypt(json).ok());
+            let field = field.ok_or_else(|| ConnectorError::Internal("cannot encrypt the signing keys".into()))?;
+            *body = record::with_field(body, ENCRYPTED, &STANDARD.encode(field))?;
+        }
+        Ok(change)
+    }
 }
 
 /// The stored keys and those that only this node knows, oldest first.
 fn merged(stored: &[Stored], known: &[Key]) -> Vec<Stored> {
-    let lost = known.iter().map(|key| &key.stored).filter(|key| !stored.contains(key));
+    let lost = known.iter().map(|key| &key.stored).filter(|key| stored.iter().all(|other| other.id != key.id));
     let mut merged: Vec<_> = stored.iter().chain(lost).cloned().collect();
     merged.sort_by_key(|key| key.created_ms);
     merged
 }
 
 /// What the keys should be now, if it is not what they are.
-async fn rotated(stored: &[Stored], now_ms: u64) -> Result<Option<Vec<Stored>>, ConnectorError> {
-    let is_over = |at: usize| stored.get(at + 1).is_some_and(|next| now_ms >= next.created_ms + LEAD_MS + REST_MS);
+async fn rotated(stored: &[Stored], now_ms: u64, may_encrypt: bool) -> Result<Option<Vec<Stored>>, ConnectorError> {
+    let replaces = |later: &Stored, key: &Stored| {
+        let rest_ms = if later.is_encrypted && !key.is_encrypted { EXPOSED_REST_MS } else { REST_MS };
+        now_ms >= later.created_ms + LEAD_MS + rest_ms
+    };
+    let is_over = |at: usize| stored[at + 1..].iter().any(|later| replaces(later, &stored[at]));
     let mut next: Vec<_> = (0..stored.len()).filter(|at| !is_over(*at)).map(|at| stored[at].clone()).collect();
-    let due = stored.last().is_none_or(|newest| now_ms >= newest.created_ms + ROTATION_MS);
+    let due =
+        stored.last().is_none_or(|newest| now_ms >= newest.created_ms + ROTATION_MS || (may_encrypt && !newest.is_encrypted));
     if due {
-        next.push(draw(now_ms).await?);
+        // It must sort last, also if another node's clock is ahead.
+        let created_ms = stored.last().map_or(now_ms, |newest| now_ms.max(newest.created_ms + 1));
+        next.push(Stored { is_encrypted: may_encrypt, ..draw(created_ms).await? });
     }
     Ok((due || next.len() < stored.len()).then_some(next))
 }
@@ -171,7 +232,7 @@ async fn draw(now_ms: u64) -> Result<Stored, ConnectorError> {
         _ => return Err(ConnectorError::Internal("cannot generate a signing key".into())),
     };
     let id: [u8; 20] = rand::random();
-    Ok(Stored { id: hex::encode(id), pkcs8, created_ms: now_ms })
+    Ok(Stored { id: hex::encode(id), pkcs8, created_ms: now_ms, is_encrypted: false })
 }
 
 impl KeySet {
@@ -216,10 +277,10 @@ mod tests {
 
     #[tokio::test]
     async fn keys_rotate_and_sign_only_once_they_are_known() {
-        let first = rotated(&[], 1000).await.unwrap().unwrap();
+        let first = rotated(&[], 1000, false).await.unwrap().unwrap();
         assert_eq!(first.len(), 1);
-        assert!(rotated(&first, 6 * DAY_MS).await.unwrap().is_none());
-        let second = rotated(&first, 8 * DAY_MS).await.unwrap().unwrap();
+        assert!(rotated(&first, 6 * DAY_MS, false).await.unwrap().is_none());
+        let second = rotated(&first, 8 * DAY_MS, false).await.unwrap().unwrap();
         assert_eq!((second.len(), &second[0].id), (2, &first[0].id));
         let keys = KeySet::read(&second).unwrap();
         let kid = |now_ms| {
@@ -229,14 +290,31 @@ mod tests {
         };
         assert_eq!(kid(8 * DAY_MS), second[0].id);
         assert_eq!(kid(8 * DAY_MS + LEAD_MS), second[1].id);
-        assert!(rotated(&second, 9 * DAY_MS).await.unwrap().is_none());
-        let third = rotated(&second, 8 * DAY_MS + LEAD_MS + REST_MS).await.unwrap().unwrap();
+        assert!(rotated(&second, 9 * DAY_MS, false).await.unwrap().is_none());
+        let third = rotated(&second, 8 * DAY_MS + LEAD_MS + REST_MS, false).await.unwrap().unwrap();
         assert_eq!((third.len(), &third[0].id), (1, &second[1].id));
     }
 
     #[tokio::test]
+    async fn an_encrypted_key_signs_after_its_lead_time_and_then_replaces_all_others() {
+        let first = rotated(&[], 0, false).await.unwrap().unwrap();
+        let plain = rotated(&first, ROTATION_MS, false).await.unwrap().unwrap();
+        let start_ms = ROTATION_MS + LEAD_MS;
+        let all = rotated(&plain, start_ms, true).await.unwrap().unwrap();
+        assert_eq!(all.iter().map(|key| key.is_encrypted).collect::<Vec<_>>(), [false, false, true]);
+
+        let keys = KeySet::read(&all).unwrap();
+        let kid = |now_ms| jsonwebtoken::decode_header(keys.sign(&serde_json::json!({}), now_ms).unwrap()).unwrap().kid.unwrap();
+        assert_eq!([kid(start_ms + LEAD_MS - 1), kid(start_ms + LEAD_MS)], [all[1].id.clone(), all[2].id.clone()]);
+
+        let end_ms = start_ms + LEAD_MS + EXPOSED_REST_MS;
+        assert!(rotated(&all, end_ms - 1, true).await.unwrap().is_none());
+        assert!(rotated(&all, end_ms, true).await.unwrap().unwrap() == all[2..]);
+    }
+
+    #[tokio::test]
     async fn a_token_is_verified_by_the_published_key() {
-        let stored = rotated(&[], 1000).await.unwrap().unwrap();
+        let stored = rotated(&[], 1000, false).await.unwrap().unwrap();
         let keys = KeySet::read(&stored).unwrap();
         let token = keys.sign(&serde_json::json!({ "aud": "x" }), 1000).unwrap();
         let (text, signature) = token.rsplit_once('.').unwrap();

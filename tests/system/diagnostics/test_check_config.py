@@ -36,6 +36,7 @@ SETTINGS_WITH_FILES = [
     ({"EXPORTS_FILE": "bucket-ca.yaml"}, NO_CERTIFICATE),
     ({"EXPORTS_FILE": "dataset-ca.yaml"}, NO_CERTIFICATE),
     ({"ENCRYPTION_KEYS_FILE": FILE}, "while parsing"),
+    ({"SIGNING_SECRET_FILE": FILE}, "at least 32"),
     ({"PRELOAD_FILE": FILE}, "while parsing"),
     ({"BROKER_URL": f"rediss://{CLOSED}?tls_ca={FILE}"}, NO_CERTIFICATE),
     ({"BROKER_URL": f"rediss://{CLOSED}?tls_pin={FILE}"}, NO_CERTIFICATE),

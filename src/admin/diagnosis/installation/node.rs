@@ -76,6 +76,7 @@ fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
         full,
         finding(causes::ENCRYPTION_KEY_MISSING, State::Error, "A node lacks an encryption key.", missing_keys(connector)),
         different_keys(connector),
+        different_secrets(connector),
         finding(causes::CORRUPT_DATA, State::Error, "The broker has found corrupt data.", corrupt),
         finding(causes::STALE_SENTINELS, State::Warning, "Unreachable Sentinels count towards the majority.", stale),
         at_risk,
@@ -102,6 +103,11 @@ fn different_keys(connector: &Connector) -> Option<NodeFinding> {
     let (age, evidence) = connector.encryption.differences()?;
     let severity = if age < KEYS_ROLLOUT { State::Warning } else { State::Error };
     finding(causes::ENCRYPTION_KEYS_DIFFER, severity, "The nodes have different encryption keys.", evidence)
+}
+
+fn different_secrets(connector: &Connector) -> Option<NodeFinding> {
+    let evidence = connector.signing.as_ref()?.is_missing_elsewhere().then(|| "another node lacks this node's secret".to_owned());
+    finding(causes::SIGNING_SECRETS_DIFFER, State::Warning, "The signing secret is not in effect.", evidence)
 }
 
 fn files() -> impl Iterator<Item = NodeFinding> {

@@ -27,7 +27,8 @@ impl Site {
     async fn node(&self) -> Pulse {
         let broker = self.broker.clone();
         let (stored, stage) = (Stored::default(), Stage::Interrupted);
-        let mut node = Pulse { broker, is_shared: true, max_life_ms: 0, stored, version: ABSENT, stage };
+        let mut node =
+            Pulse { broker, is_shared: true, max_life_ms: 0, signing_id: String::new(), stored, version: ABSENT, stage };
         node.beat(true).await;
         node
     }
@@ -134,7 +135,7 @@ fn a_crash_loop_does_not_grow_the_record() {
 #[test]
 fn the_record_matches_its_fixture() {
     let outages = vec![Outage { began_ms: START_MS, ended_ms: START_MS + 12_000 }];
-    let stored = Stored { served_ms: START_MS + 20_000, is_last: false, outages };
+    let stored = Stored { served_ms: START_MS + 20_000, is_last: false, outages, signing_id: String::new() };
     let fixture = std::fs::read_to_string("tests/formats/pulse.json").unwrap();
     assert_eq!(record::encode(&stored).unwrap(), fixture.trim_end());
 }

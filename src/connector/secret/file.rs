@@ -1,0 +1,64 @@
+//! The signing secret, which is in a file on each node and never in the broker.
+
+use std::path::Path;
+
+use aws_lc_rs::{
+    aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
+    error::Unspecified,
+    hmac,
+};
+
+use crate::util::text_file;
+
+/// The broker has the secret's ID, against which a short secret could be guessed.
+const MIN_BYTES: usize = 32;
+
+#[derive(Clone)]
+pub(crate) struct SigningSecret(hmac::Key);
+
+impl SigningSecret {
+    /// The error does not quote the file.
+    pub fn read(path: &Path) -> Result<Self, String> {
+        Self::parse(&text_file::read(path).map_err(|error| error.to_string())?)
+    }
+
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let secret = text.trim();
+        if secret.len() < MIN_BYTES {
+            return Err(format!("the secret must have at least {MIN_BYTES} random characters, as from `openssl rand -hex 32`"));
+        }
+        Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())))
+    }
+
+    /// Lets nodes compare their secrets.
+    pub fn id(&self) -> String {
+        hex::encode(&self.derive("id").as_ref()[..8])
+    }
+
+    pub fn token_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, self.derive("access token").as_ref())
+    }
+
+    /// Returns a random nonce, the ciphertext and its tag.
+    pub fn encrypt(&self, mut data: Vec<u8>) -> Result<Vec<u8>, Unspecified> {
+        let nonce: [u8; NONCE_LEN] = rand::random();
+        self.cipher()?.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut data)?;
+        Ok([nonce.as_slice(), data.as_slice()].concat())
+    }
+
+    /// `None` if another secret has encrypted the data.
+    pub fn decrypt(&self, stored: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, data) = stored.split_first_chunk::<NONCE_LEN>()?;
+        let mut data = data.to_vec();
+        let plain = self.cipher().ok()?.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), &mut data).ok()?;
+        Some(plain.to_vec())
+    }
+
+    fn cipher(&self) -> Result<LessSafeKey, Unspecified> {
+        UnboundKey::new(&AES_256_GCM, self.derive("push keys").as_ref()).map(LessSafeKey::new)
+    }
+
+    fn derive(&self, purpose: &str) -> hmac::Tag {
+        hmac::sign(&self.0, purpose.as_bytes())
+    }
+}
