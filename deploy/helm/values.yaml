@@ -96,6 +96,9 @@ auth:
   #    shop: {topics: 200, stored_bytes: 50GiB}
   # The Secret with the public keys from `landline keys create` (key: keys.json). Changes apply without a restart.
   keysSecret: null
+  # The Secret with 32 or more random characters (key: signing-secret.key) that keep a backup from being used to create tokens.
+  # By default, `helm install` and `helm upgrade` generate one. Set it if you use `helm template` or Argo CD.
+  signingSecret: null
 
 # Encrypts the data of messages before it reaches the broker. If the keys are lost, so are the messages.
 encryption:

@@ -33,7 +33,7 @@ class EmptyCluster(http.server.BaseHTTPRequestHandler):
             "/version": {"major": "1", "minor": "33", "gitVersion": "v1.33.0"},
             "/api": {"versions": ["v1"]},
             "/apis": {"groups": [{"name": "apps", "versions": [{"groupVersion": "apps/v1", "version": "v1"}]}]},
-            "/api/v1": resources("v1", "ConfigMap", "PersistentVolumeClaim", "Service", "ServiceAccount"),
+            "/api/v1": resources("v1", "ConfigMap", "PersistentVolumeClaim", "Secret", "Service", "ServiceAccount"),
             "/apis/apps/v1": resources("apps/v1", "Deployment", "StatefulSet"),
             "/apis/apps/v1/namespaces/default/statefulsets": {"apiVersion": "apps/v1", "kind": "StatefulSetList", "items": []},
         }.get(self.path.split("?")[0])

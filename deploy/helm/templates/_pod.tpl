@@ -1,5 +1,6 @@
 {{- define "landline.pod" -}}
 {{- $reloaded := include "landline.reloadedSecrets" . | fromJson -}}
+{{- $signing := include "landline.signingSecret" . | fromJson -}}
 metadata:
   {{- /* Changed settings roll the pods, but the end of a restore must not. */}}
   {{- $root := set (omit .) "WithoutWave" true }}
@@ -76,6 +77,10 @@ spec:
         - name: LANDLINE_{{ $setting }}_FILE
           value: /etc/landline-reloaded/{{ $setting }}
         {{- end }}
+        {{- if $signing }}
+        - name: LANDLINE_SIGNING_SECRET_FILE
+          value: /etc/landline-signing/signing-secret.key
+        {{- end }}
         {{- range $key, $from := .Values.secretSettings }}
         - name: CONNECTORS_GCP_{{ $key }}
           valueFrom:
@@ -146,6 +151,11 @@ spec:
         {{- if .Values.auth.keysSecret.name }}
         - name: auth-keys
           mountPath: /etc/landline-auth-keys
+          readOnly: true
+        {{- end }}
+        {{- if $signing }}
+        - name: signing-secret
+          mountPath: /etc/landline-signing
           readOnly: true
         {{- end }}
         {{- if .Values.encryption.keysSecret.name }}
@@ -241,6 +251,13 @@ spec:
     secretName: {{ .Values.auth.keysSecret.name | quote }}
     items:
       - {key: {{ .Values.auth.keysSecret.key | quote }}, path: keys.json}
+{{- end }}
+{{- with include "landline.signingSecret" . | fromJson }}
+- name: signing-secret
+  secret:
+    secretName: {{ .name | quote }}
+    items:
+      - {key: {{ .key | quote }}, path: signing-secret.key}
 {{- end }}
 {{- if .Values.encryption.keysSecret.name }}
 - name: encryption-keys

@@ -14,7 +14,7 @@ console:
   ingress: {annotations: {}}
 otlp: {headersSecret: {name: "", key: headers}, caSecret: {name: "", key: ca.crt}}
 postgres: {urlSecret: {name: "", key: uri}, parameters: {}}
-auth: {keysSecret: {name: "", key: keys.json}, policy: {}}
+auth: {keysSecret: {name: "", key: keys.json}, signingSecret: {name: "", key: signing-secret.key}, policy: {}}
 encryption: {keysSecret: {name: "", key: encryption-keys.yaml}}
 ingress: {annotations: {}}
 grpcRoute: {annotations: {}}
