@@ -32,6 +32,7 @@ mod redis;
 pub(super) mod review;
 pub(super) mod secrets;
 mod setup;
+mod signing;
 mod values;
 
 use std::path::Path;
@@ -156,6 +157,7 @@ fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<St
     let mut files = certificate::files(setup)?;
     files.extend(accounts::files(setup, accounts, common.expires_in)?);
     files.push(NewFile::secret(PASSWORD, "the password of the console and the backups", random_password() + "\n"));
+    files.push(signing::file());
     let broker = Broker::of(setup);
     if let Some(broker) = broker {
         files.extend(broker.files(setup, &random_password())?);

@@ -194,13 +194,14 @@ class Secrets(Case):
         expected = {
             values["console"]["passwordSecret"]: {"password": files["password"]},
             values["tls"]["secretName"]: {name: files[name] for name in ("tls.crt", "tls.key", "ca.crt")},
+            values["auth"]["signingSecret"]: {"signing-secret.key": files["signing-secret.key"]},
             values["postgres"]["urlSecret"]: {"uri": files["broker-url"]},
         }
         self.assertEqual(secrets(shell(directory, "landline secrets print")), expected)
 
     def test_only_the_secrets_of_the_installation_exist(self) -> None:
         directory = self.repository("landline init kubernetes --namespace queues --issuer company")
-        self.assertEqual(list(secrets(shell(directory, "landline secrets print"))), ["landline-console"])
+        self.assertEqual(list(secrets(shell(directory, "landline secrets print"))), ["landline-console", "landline-signing"])
         self.assert_fails(directory, "landline secrets rotate tls", "cert-manager")
         self.assert_fails(directory, "landline secrets print database", "has no database")
         self.assert_fails(directory, "landline secrets rotate password --admin-url a", "only to the database", 2)
@@ -210,6 +211,7 @@ class Secrets(Case):
         directory = self.repository()
         for secret, name, files in (
             ("password", "landline-console", {"password"}),
+            ("signing", "landline-signing", {"signing-secret.key"}),
             ("tls", "landline-tls", {"tls.crt", "tls.key"}),
         ):
             before = contents(directory)

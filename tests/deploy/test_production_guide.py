@@ -174,7 +174,7 @@ class ProductionGuide(unittest.TestCase):
             self.assertEqual(set(request["dnsNames"]) & GOOGLE, expected)
             self.assertIn("landline-console.queues.svc", request["dnsNames"])
             self.assertEqual(request["secretName"], load(directory / "values.yaml")["tls"]["secretName"])
-            self.assertEqual(list(directory.glob("*.key")), [])
+            self.assertEqual([path.name for path in directory.glob("*.key")], ["signing-secret.key"])
 
     def test_no_key_requests_its_tokens_from_one_of_googles_names(self) -> None:
         regional = self.new_directory(

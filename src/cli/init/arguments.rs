@@ -104,6 +104,8 @@ pub(crate) enum Secret {
     Password,
     /// The nodes' certificate and its key
     Tls,
+    /// The secret that keeps a backup from being used to create tokens
+    Signing,
     /// The database's URL and its password
     Database,
     /// Redis's URL and its password

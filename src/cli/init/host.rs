@@ -79,7 +79,7 @@ pub(super) fn broker_files(setup: &Setup) -> String {
 }
 
 pub(super) fn commands(setup: &Setup) -> Vec<String> {
-    let mut install = install("tls.crt tls.key keys.json policy.yaml ca.crt password landline.yaml");
+    let mut install = install("tls.crt tls.key keys.json policy.yaml ca.crt password signing-secret.key landline.yaml");
     if Broker::of(setup).is_some() {
         install += &format!(" {}", broker_files(setup));
     }

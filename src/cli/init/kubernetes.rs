@@ -139,6 +139,7 @@ service: {{port: {SERVICE_PORT}{address}}}
 tls: {{secretName: {tls}, issuedFor: {service}}}
 auth:
   keysSecret: {name}-keys
+  signingSecret: {signing}
   admins: {admins}
 console:
   passwordSecret: {password}
@@ -158,6 +159,7 @@ backup: {{enabled: true, schedule: "0 3 * * *", keep: 7, persistence: {{size: 10
         release = release(cluster),
         namespace = namespace(cluster),
         tls = Secret::Tls.object(cluster),
+        signing = Secret::Signing.object(cluster),
         service = service_name(cluster),
         password = Secret::Password.object(cluster),
         endpoint = yaml(setup.endpoint()),

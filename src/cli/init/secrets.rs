@@ -20,7 +20,7 @@ use super::{
     kustomization::{self, Kustomization},
     random_password, redis,
     setup::{Platform, Setup},
-    yaml,
+    signing, yaml,
 };
 use crate::{
     cli::{CommandError, arguments::Sources, terminal},
@@ -33,6 +33,7 @@ impl Secret {
         match self {
             Self::Password => PASSWORD,
             Self::Tls => KEY,
+            Self::Signing => signing::FILE,
             Self::Database | Self::Redis => URL,
             Self::Encryption => encryption::FILE,
         }
@@ -43,6 +44,7 @@ impl Secret {
         let suffix = match self {
             Self::Password => "console",
             Self::Tls => "tls",
+            Self::Signing => "signing",
             Self::Database => "postgres",
             Self::Redis => "redis",
             Self::Encryption => "encryption",
@@ -55,6 +57,7 @@ impl Secret {
         match self {
             Self::Password => &[(PASSWORD, PASSWORD)],
             Self::Tls => &[(CHAIN, CHAIN), (KEY, KEY), (CA, CA)],
+            Self::Signing => &[(signing::FILE, signing::FILE)],
             Self::Database => &[("uri", URL)],
             Self::Redis => &[("url", URL)],
             Self::Encryption => &[(encryption::FILE, encryption::FILE)],
@@ -71,8 +74,9 @@ impl Secret {
         format!("landline secrets print {name}")
     }
 
-    fn check_exists(self, setup: &Setup) -> Result<(), InitError> {
+    fn check_exists(self, directory: &Directory, setup: &Setup) -> Result<(), InitError> {
         match self {
+            Self::Signing => signing::check_used(directory, setup),
             Self::Tls if setup.issuer().is_some() => Err(InitError::RenewedByCertManager),
             Self::Database if setup.site.postgres.is_empty() => Err(InitError::NoDatabase),
             Self::Redis if setup.site.redis.is_empty() => Err(InitError::NoRedis),
@@ -109,17 +113,18 @@ fn output(command: &Secrets) -> Result<String, InitError> {
     match (command, &setup.platform) {
         (Secrets::Print { .. }, Platform::Host) => Err(InitError::OnlyKubernetes("print")),
         (Secrets::Print { secret: Some(secret) }, Platform::Kubernetes(cluster)) => {
-            secret.check_exists(&setup)?;
+            secret.check_exists(&directory, &setup)?;
             manifest(&directory, cluster, *secret)
         }
         (Secrets::Print { secret: None }, Platform::Kubernetes(cluster)) => {
-            let secrets = Secret::value_variants().iter().filter(|secret| secret.check_exists(&setup).is_ok());
+            let secrets = Secret::value_variants().iter().filter(|secret| secret.check_exists(&directory, &setup).is_ok());
             secrets.map(|secret| manifest(&directory, cluster, *secret)).collect()
         }
 
         (Secrets::Rotate { secret, admin_url, force }, Platform::Host) => {
             let files = rotate(&directory, &setup, *secret, admin_url.as_deref(), *force)?;
-            Ok(format!("Apply the change. The nodes need no restart:\n  {}\n", host::install(files)))
+            let restart = if *secret == Secret::Signing { ", and restart each node" } else { ". The nodes need no restart" };
+            Ok(format!("Apply the change{restart}:\n  {}\n", host::install(files)))
         }
         (Secrets::Rotate { .. }, Platform::Kubernetes(_)) if io::stdout().is_terminal() => Err(InitError::Terminal),
         (Secrets::Rotate { secret, admin_url, force }, Platform::Kubernetes(cluster)) => {
@@ -138,7 +143,7 @@ fn rotate(
     admin_url: Option<&str>,
     force: bool,
 ) -> Result<&'static str, InitError> {
-    secret.check_exists(setup)?;
+    secret.check_exists(directory, setup)?;
 
     match (secret, admin_url) {
         (Secret::Password, None) => {
@@ -150,6 +155,11 @@ fn rotate(
             certificate::replace_key(directory, setup)?;
             note("Replaced tls.key and tls.crt. Store a copy of the key safely, and commit the certificate.");
             Ok("tls.crt tls.key")
+        }
+        (Secret::Signing, None) => {
+            directory.replace(&signing::file())?;
+            note("Wrote signing-secret.key. Store a copy safely, apart from the archives. A node reads it when it starts.");
+            Ok(signing::FILE)
         }
         (Secret::Database, Some(url)) => {
             database::replace_password(directory, url, force)?;

@@ -20,6 +20,7 @@ from traffic import Traffic
 
 SECRETS = "operating/secrets.md"
 SECRET_FILES = ["password", "tls.key", "issuer.key", "broker-url", "database.sql", "admin.json", "shop-app.json"]
+SECRET_FILES += ["signing-secret.key"]
 SECRET_OBJECTS = {"landline-console": "password", "landline-tls": "tls.key", "landline-postgres": "broker-url"}
 
 APPLY, UPGRADE = manual(GIT, "Make a change")[1:3]

@@ -55,7 +55,7 @@ fn only_the_owner_can_read_a_file_with_a_secret() {
 
         let files = contents(directory.path());
         let database_password = files["database.sql"].split('\'').nth(1).unwrap();
-        let secrets = ["PRIVATE KEY", files["password"].trim(), database_password];
+        let secrets = ["PRIVATE KEY", files["password"].trim(), files["signing-secret.key"].trim(), database_password];
         assert!(!secrets.iter().any(|secret| output.contains(secret)), "{output}");
 
         for (name, text) in &files {
