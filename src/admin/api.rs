@@ -66,6 +66,7 @@ fn declared() -> Routes {
         .route("/restore", Admins, post(restore::step))
         .route("/encryption/nodes", Admins, get(encryption::nodes))
         .route("/encryption/holders", Admins, get(encryption::holders))
+        .route("/encryption/retire", Admins, post(encryption::retire))
         .route("/encryption/audit-log", Admins, post(encryption::reencrypt_audit_log))
         .route("/undo", Filtered, get(undo::list).post(undo::submit))
         .route("/nodes", Admins, get(survey::nodes))

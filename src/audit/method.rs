@@ -59,6 +59,7 @@ pub const REDRIVE: &str = "landline.Redrive";
 pub const REENCRYPT_AUDIT_LOG: &str = "landline.ReencryptAuditLog";
 pub const RELOAD_KEYS: &str = "landline.ReloadKeys";
 pub const RELOAD_POLICY: &str = "landline.ReloadPolicy";
+pub const RETIRE_KEY_VERSION: &str = "landline.RetireKeyVersion";
 pub const RESTORE: &str = "landline.Restore";
 pub const SIGN_IN: &str = "landline.SignIn";
 pub const UNDO: &str = "landline.Undo";

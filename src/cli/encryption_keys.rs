@@ -156,10 +156,12 @@ pub(crate) enum EncryptionKeysError {
     )]
     NotRotated(u32, String),
     #[error(
-        "nothing was changed, because the version is needed by {}. Wait until they are processed, or add --erase-unacknowledged",
+        "the file was not changed, because the version is needed by {}. Wait until they are processed, or add --erase-unacknowledged",
         count(*.0, "unacknowledged message")
     )]
     Unacknowledged(u64),
+    #[error("the version was not destroyed, because the broker could not record that no node may encrypt with it: {0}")]
+    NotRetired(#[source] AdminError),
     #[error("the version was not destroyed, because the audit records could not be encrypted again: {0}")]
     AuditLog(#[source] AdminError),
     #[error("the version was not destroyed, because the file changed while the nodes were asked; try again")]
@@ -250,6 +252,10 @@ fn destroy_if_allowed(file: &KeysFile, arguments: &Destroy, config: &Config) -> 
             findings::require_latest(&before, &nodes)?;
             terminal::print(&findings::describe_nodes(&nodes, name))?;
             findings::require_rotated(&nodes, name, number)?;
+            if arguments.yes {
+                // A stopped node was not asked, and may return with a file from before the rotation.
+                installation.retire(id).map_err(EncryptionKeysError::NotRetired)?;
+            }
 
             let holders = installation.holders(id).map_err(EncryptionKeysError::NotAsked)?;
             terminal::print(&findings::describe_holders(&holders, number))?;

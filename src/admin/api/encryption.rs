@@ -59,6 +59,18 @@ pub(super) async fn holders(Reader(viewer): Reader, Query(version): Query<Versio
     }))
 }
 
+pub(super) async fn retire(caller: Authorized, Query(version): Query<Version>) -> Result<Response, ApiError> {
+    let (id, connector) = (version.id()?, caller.connector.clone());
+    let pending = caller.audit((method::RETIRE_KEY_VERSION, "retire"), "*");
+
+    // A task, so that the change is recorded even if the caller leaves.
+    let retiring = task::spawn(async move {
+        let describe = |_: &()| format!("no node may encrypt with the key version {}", hex::encode(id));
+        audit::finish(pending, connector.encryption.retire(id).await, describe).map_err(|failure| failure.text)
+    });
+    Ok(when_done(async move { retiring.await.unwrap_or_else(|error| Err(error.to_string())) }))
+}
+
 pub(super) async fn reencrypt_audit_log(caller: Authorized, Query(version): Query<Version>) -> Result<Response, ApiError> {
     let (id, connector) = (version.id()?, caller.connector.clone());
     let pending = caller.audit((method::REENCRYPT_AUDIT_LOG, "reencrypt"), "*");

@@ -51,6 +51,10 @@ impl Installation {
         task::block_on(&self.runtime, self.wait_for(Method::GET, "holders", id))
     }
 
+    pub fn retire(&self, id: KeyId) -> Result<(), AdminError> {
+        task::block_on(&self.runtime, self.wait_for(Method::POST, "retire", id))
+    }
+
     /// Returns the number of records.
     pub fn reencrypt_audit_log(&self, id: KeyId) -> Result<u64, AdminError> {
         task::block_on(&self.runtime, self.wait_for(Method::POST, "audit-log", id))

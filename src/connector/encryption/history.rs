@@ -3,7 +3,7 @@
 //! An older copy of the file still has the secrets of destroyed versions, and may have no default key. A node with that copy must
 //! neither encrypt with those versions nor store plain text. Archives have this record, so that also holds after a restore.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +14,7 @@ use crate::{
         ConnectorError,
         cluster::records::{self, ABSENT, ENCRYPTION_HISTORY},
         record,
+        retry_budget::RetryBudget,
     },
     model::encryption::KeyId,
 };
@@ -24,6 +25,9 @@ pub(super) struct History {
     pub destroyed: BTreeSet<KeyId>,
     /// The last default key that every node had.
     pub default_key: Option<String>,
+    /// No node may encrypt with these, because they are about to be destroyed. Their messages may still be needed.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub retired: BTreeSet<KeyId>,
 }
 
 impl View {
@@ -44,6 +48,27 @@ impl View {
 }
 
 impl Encryption {
+    /// Keeps every node from encrypting with the version, including one that is stopped and returns with an older file.
+    pub async fn retire(&self, id: KeyId) -> Result<(), ConnectorError> {
+        let view = self.refresh(Duration::ZERO).await?;
+        if view.keys.file.keys.keys().filter_map(|name| view.newest_shared(name)).any(|version| version.label.id == id) {
+            return Err(ConnectorError::Key("This version still encrypts new messages. Rotate its key first.".into()));
+        }
+
+        let mut retries = RetryBudget::default();
+        loop {
+            let (mut history, version) = self.read_history().await?;
+            history.retired.insert(id);
+
+            let body = record::encode(&history)?;
+            match records::write(self.broker.as_ref(), ENCRYPTION_HISTORY, version, body).await {
+                Ok(_) => return self.refresh(Duration::ZERO).await.map(drop),
+                Err(EngineError::Conflict(_)) => retries.spend().await?,
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
     /// Returns the record and its version.
     pub(super) async fn read_history(&self) -> Result<(History, u64), ConnectorError> {
         Ok(match self.broker.get(Kind::System, ENCRYPTION_HISTORY).await? {

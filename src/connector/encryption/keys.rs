@@ -106,10 +106,11 @@ pub(super) struct View {
 }
 
 impl View {
-    /// The versions that this node has and that no node has destroyed, newest first. An older copy of the file still has a
-    /// destroyed version, and the latest copy would erase whatever that encrypted.
+    /// The versions that this node has and that are neither destroyed nor retired, newest first. An older copy of the file
+    /// still has a destroyed version, and the latest copy would erase whatever that encrypted.
     pub fn enabled<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
-        self.keys.ids_of(name).filter(move |id| !self.is_destroyed(id)).filter_map(move |id| self.keys.held.get(&id))
+        let ids = self.keys.ids_of(name).filter(move |id| !self.is_destroyed(id) && !self.history.retired.contains(id));
+        ids.filter_map(move |id| self.keys.held.get(&id))
     }
 
     /// Whether another node or an earlier file has destroyed the version.

@@ -105,6 +105,7 @@ pub const ROUTES: &[(&str, &str, &str)] = &[
     ("GET", "/api/v1/undo", "AEVPSNR"),
     ("GET", "/api/v1/encryption/nodes", ""),
     ("GET", "/api/v1/encryption/holders", ""),
+    ("POST", "/api/v1/encryption/retire", ""),
     ("POST", "/api/v1/encryption/audit-log", ""),
     ("GET", "/sessions", ""),
     ("POST", "/sessions/{id}/end", ""),

@@ -28,7 +28,7 @@ for_every_backend!(
     the_audit_log_survives_the_destruction_of_its_version,
     a_running_node_keeps_a_version_that_is_needed,
 );
-for_durable_backends!(only_an_explicit_setting_ends_the_default_key);
+for_durable_backends!(only_an_explicit_setting_ends_the_default_key, a_node_that_missed_the_rotation_rejects_publishes);
 for_two_nodes!(destroy_fails_until_every_node_uses_a_later_version, a_new_default_key_causes_no_plain_text);
 for_one_backend!(a_file_that_lacks_the_nodes_version_is_not_changed);
 
@@ -208,4 +208,20 @@ async fn only_an_explicit_setting_ends_the_default_key(backend: Backend) {
     site.load(&Keys::one().by_default("none")).await;
     api.publish_texts(&new, &[PUBLIC]).await;
     assert_eq!((site.stores(PUBLIC), site.stores(SECRET)), (true, false));
+}
+
+async fn a_node_that_missed_the_rotation_rejects_publishes(backend: Backend) {
+    let mut site = Site::start(backend, &Keys::one(), &[]).await;
+    let api = site.fixture.api().await;
+    let topic = create_topic(&api, "cards", KEY).await;
+    api.create_subscription("billing", &topic).await;
+    api.publish_texts(&topic, &[SECRET]).await;
+
+    site.load(&rotated()).await;
+    rotated().write(&site.path(FILE));
+    destroy(&site, "--yes --erase-unacknowledged", 0);
+
+    // No node has seen the file in which the version is destroyed.
+    let api = site.restart(&Keys::one(), &api).await;
+    assert_rejected(&api, &topic).await;
 }
