@@ -28,7 +28,11 @@ for_every_backend!(
     the_audit_log_survives_the_destruction_of_its_version,
     a_running_node_keeps_a_version_that_is_needed,
 );
-for_durable_backends!(only_an_explicit_setting_ends_the_default_key, a_node_that_missed_the_rotation_rejects_publishes);
+for_durable_backends!(
+    only_an_explicit_setting_ends_the_default_key,
+    a_node_that_missed_the_rotation_rejects_publishes,
+    a_default_key_can_be_withdrawn_before_anything_is_encrypted
+);
 for_two_nodes!(destroy_fails_until_every_node_uses_a_later_version, a_new_default_key_causes_no_plain_text);
 for_one_backend!(a_file_that_lacks_the_nodes_version_is_not_changed);
 
@@ -224,4 +228,14 @@ async fn a_node_that_missed_the_rotation_rejects_publishes(backend: Backend) {
     // No node has seen the file in which the version is destroyed.
     let api = site.restart(&Keys::one(), &api).await;
     assert_rejected(&api, &topic).await;
+}
+
+async fn a_default_key_can_be_withdrawn_before_anything_is_encrypted(backend: Backend) {
+    let mut site = Site::start(backend, &Keys::one().by_default(KEY), &[]).await;
+    let api = site.fixture.api().await;
+
+    let api = site.restart(&Keys::default(), &api).await;
+    let (topic, subscription) = api.pair().await;
+    api.publish_texts(&topic, &[PUBLIC]).await;
+    assert_eq!(api.take(&subscription).await.text(), PUBLIC);
 }
