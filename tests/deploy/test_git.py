@@ -221,6 +221,8 @@ class Secrets(Case):
             self.assertEqual((changed(before, after), after.keys()), (files, before.keys()))
             self.assertEqual(list(printed), [name])
             self.assertLessEqual(printed[name].items(), after.items())
+            if secret == "signing":
+                self.assertEqual(after["signing-secret.key"].split()[1:], before["signing-secret.key"].split())
 
         self.assertTrue(is_valid(directory, "landline-pods.queues.svc"))
         self.assertEqual({(directory / name).stat().st_mode & 0o777 for name in ("password", "tls.key")}, {0o600})

@@ -157,7 +157,7 @@ fn rotate(
             Ok("tls.crt tls.key")
         }
         (Secret::Signing, None) => {
-            directory.replace(&signing::file())?;
+            signing::rotate(directory)?;
             note("Wrote signing-secret.key. Store a copy safely, apart from the archives. A node reads it when it starts.");
             Ok(signing::FILE)
         }

@@ -14,7 +14,10 @@ use crate::util::text_file;
 const MIN_BYTES: usize = 32;
 
 #[derive(Clone)]
-pub(crate) struct SigningSecret(hmac::Key);
+pub(crate) struct SigningSecret {
+    key: hmac::Key,
+    previous: Option<Box<Self>>,
+}
 
 impl SigningSecret {
     /// The error does not quote the file.
@@ -23,11 +26,25 @@ impl SigningSecret {
     }
 
     pub fn parse(text: &str) -> Result<Self, String> {
-        let secret = text.trim();
+        let mut lines = text.trim().lines().map(str::trim);
+        let secret = lines.next().unwrap_or_default();
         if secret.len() < MIN_BYTES {
             return Err(format!("the secret must have at least {MIN_BYTES} random characters, as from `openssl rand -hex 32`"));
         }
-        Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())))
+
+        let key = |line: &str| hmac::Key::new(hmac::HMAC_SHA256, line.as_bytes());
+        let previous = lines.next().map(|line| Box::new(Self { key: key(line), previous: None }));
+        if lines.next().is_some() {
+            return Err(format!(
+                "the file must have one line with at least {MIN_BYTES} random characters, and at most one more with the previous secret"
+            ));
+        }
+        Ok(Self { key: key(secret), previous })
+    }
+
+    /// The secret that this one has replaced, from the file's second line. It only decrypts push keys.
+    pub fn previous(&self) -> Option<&Self> {
+        self.previous.as_deref()
     }
 
     /// Lets nodes compare their secrets.
@@ -59,6 +76,6 @@ impl SigningSecret {
     }
 
     fn derive(&self, purpose: &str) -> hmac::Tag {
-        hmac::sign(&self.0, purpose.as_bytes())
+        hmac::sign(&self.key, purpose.as_bytes())
     }
 }

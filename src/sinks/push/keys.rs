@@ -25,6 +25,7 @@ use crate::{
         Connector, ConnectorError,
         cluster::records::{PUSH_KEYS, SECRET},
         record,
+        secret::SigningSecret,
     },
 };
 
@@ -135,9 +136,9 @@ impl Keys {
         let broker = self.connector.engine();
         for _ in 0..TRIES {
             let now_ms = self.connector.real_time_ms();
-            let (stored, expect) = match broker.get(Kind::System, PUSH_KEYS).await? {
+            let ((stored, is_outdated), expect) = match broker.get(Kind::System, PUSH_KEYS).await? {
                 Some(found) => (self.decode(&found)?, Expect::Version(found.version)),
-                None => (Vec::new(), Expect::Absent),
+                None => ((Vec::new(), false), Expect::Absent),
             };
             let may_encrypt = match &self.connector.signing {
                 Some(signing) => signing.is_shared().await?,
@@ -145,7 +146,8 @@ impl Keys {
             };
 
             let mut merged = merged(&stored, known);
-            merged.iter_mut().for_each(|key| key.is_encrypted &= may_encrypt);
+            // The keys of the previous secret are replaced in the same way as those in plain text.
+            merged.iter_mut().for_each(|key| key.is_encrypted &= may_encrypt && !is_outdated);
             let next = rotated(&merged, now_ms, may_encrypt).await?.unwrap_or(merged);
             if next == stored {
                 return KeySet::read(&stored);
@@ -163,17 +165,21 @@ impl Keys {
         Err(ConnectorError::Contended)
     }
 
-    /// The keys that this node can read, oldest first.
-    fn decode(&self, found: &Record) -> Result<Vec<Stored>, ConnectorError> {
-        let decrypt = || -> Option<Vec<Stored>> {
+    /// The keys that this node can read, oldest first, and whether the previous secret has encrypted them.
+    fn decode(&self, found: &Record) -> Result<(Vec<Stored>, bool), ConnectorError> {
+        let decrypt = |secret: &SigningSecret| -> Option<Vec<Stored>> {
             let encrypted = STANDARD.decode(record::field::<String>(found, ENCRYPTED)?).ok()?;
-            serde_json::from_slice(&self.connector.signing.as_ref()?.secret.decrypt(&encrypted)?).ok()
+            serde_json::from_slice(&secret.decrypt(&encrypted)?).ok()
         };
+        let secret = self.connector.signing.as_ref().map(|signing| &signing.secret);
+        let current = secret.and_then(decrypt);
+        let outdated = secret.and_then(SigningSecret::previous).filter(|_| current.is_none()).and_then(decrypt);
+        let is_outdated = outdated.is_some();
 
         let mut keys: Vec<Stored> = record::decode(found)?;
-        keys.extend(decrypt().into_iter().flatten().map(|key| Stored { is_encrypted: true, ..key }));
+        keys.extend(current.or(outdated).into_iter().flatten().map(|key| Stored { is_encrypted: true, ..key }));
         keys.sort_by_key(|key| key.created_ms);
-        Ok(keys)
+        Ok((keys, is_outdated))
     }
 
     /// Keeps keys that another secret has encrypted, unless this node has encrypted keys of its own.

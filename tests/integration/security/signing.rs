@@ -23,7 +23,7 @@ for_every_backend!(
     a_new_secret_waits_for_every_node_and_for_what_clients_have_cached,
 );
 for_two_nodes!(a_node_that_joins_without_the_secret_locks_nobody_out);
-for_durable_backends!(tokens_from_a_run_without_the_secret_get_their_hour);
+for_durable_backends!(tokens_from_a_run_without_the_secret_get_their_hour, a_replaced_secret_keeps_the_cached_push_keys);
 
 const FILE: &str = "signing-secret.key";
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -57,7 +57,10 @@ impl Installation {
         } else {
             fs::remove_file(path).unwrap();
         }
+        self.restart_with_current_file(node).await;
+    }
 
+    async fn restart_with_current_file(&mut self, node: usize) {
         self.fixture.nodes[node].terminate();
         self.fixture.nodes[node].wait(SOON).expect("the node stops");
         if self.fixture.nodes.len() == 1 {
@@ -227,4 +230,18 @@ async fn tokens_from_a_run_without_the_secret_get_their_hour(backend: Backend) {
 
     site.restart(0, true).await;
     assert_eq!(list_topics(&site.fixture.nodes[0], &token).await, 401, "a restart begins no new hour");
+}
+
+async fn a_replaced_secret_keeps_the_cached_push_keys(backend: Backend) {
+    let mut site = Installation::start(backend, true).await;
+    let cached = push_keys(&site.fixture.nodes[0]).await;
+
+    fs::write(site.security.path(FILE), format!("{}\n{SECRET}\n", SECRET.to_uppercase())).unwrap();
+    for node in 0..site.fixture.nodes.len() {
+        site.restart_with_current_file(node).await;
+    }
+    for node in &site.fixture.nodes {
+        eventually("a second push key", SOON, async || push_keys(node).await.len() == 2).await;
+        assert!(push_keys(node).await.is_superset(&cached));
+    }
 }
