@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::{
     export::export,
     needed_keys::NeededKeys,
-    relocation::{finished_move, relocate, sealed_by},
+    relocation::{finished_move, origin_of, relocate, sealed_by},
     restore::{Restored, rehearse, restore},
 };
 use crate::{broker::EngineError, connector, model::text};

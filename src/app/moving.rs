@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use crate::{
-    broker::{Engine, EngineError, factory::Location},
+    broker::{Engine, EngineError, Kind, factory::Location},
     recovery,
 };
 
@@ -19,22 +19,50 @@ pub(super) async fn require_moved(broker: &dyn Engine, directory: &Path) -> Resu
     };
 
     let Some(finished) = recovery::finished_move(broker).await? else { return Err(waiting("")) };
-    let is_own = if Location::Embedded(directory).is_new_directory() {
+    let contents = read_contents(directory).await.map_err(|error| waiting(&format!(", which cannot be read: {error}")))?;
+    let is_own = match contents {
+        Contents::Sealed(id) => id == finished.id,
+        Contents::Unmoved => false,
         // The directory is on another host or volume, or was deleted after the move.
-        finished.directory.is_none_or(|moved| Path::new(&moved) == Path::new(&*directory.to_string_lossy()))
-    } else {
-        read_seal(directory).await.map_err(|error| waiting(&format!(", which cannot be read: {error}")))? == Some(finished.id)
+        Contents::Nothing => {
+            finished.directory.is_none_or(|moved| Path::new(&moved) == Path::new(&recovery::origin_of(directory)))
+        }
     };
 
     if is_own {
         return Ok(());
     }
-    Err(waiting(": the broker has the result of another move, such as a rehearsal, so empty it or correct BROKER_URL"))
+    Err(EngineError::Unavailable(format!(
+        "waiting for `landline move` to copy the data in {}: the broker has the result of another move, such as a rehearsal; if \
+         this broker is already in use, remove MOVE_FROM; otherwise, empty it or correct BROKER_URL",
+        directory.display()
+    )))
 }
 
-async fn read_seal(directory: &Path) -> Result<Option<u64>, EngineError> {
+enum Contents {
+    /// By the move with this ID.
+    Sealed(u64),
+    Unmoved,
+    /// No store, or one without topics and subscriptions.
+    Nothing,
+}
+
+async fn read_contents(directory: &Path) -> Result<Contents, EngineError> {
+    if Location::Embedded(directory).is_new_directory() {
+        return Ok(Contents::Nothing);
+    }
+
     let source = Location::Embedded(directory).open_read_only().await?;
-    let id = recovery::sealed_by(source.broker.as_ref()).await;
+    let contents = contents_of(source.broker.as_ref()).await;
     source.close().await;
-    id
+    contents
+}
+
+async fn contents_of(source: &dyn Engine) -> Result<Contents, EngineError> {
+    if let Some(id) = recovery::sealed_by(source).await? {
+        return Ok(Contents::Sealed(id));
+    }
+
+    let is_used = source.holds_at_least(Kind::Topic, "", 1).await? || source.holds_at_least(Kind::Subscription, "", 1).await?;
+    Ok(if is_used { Contents::Unmoved } else { Contents::Nothing })
 }

@@ -57,6 +57,11 @@ pub(crate) async fn finished_move(broker: &dyn Engine) -> Result<Option<Finished
     Ok(Some(FinishedMove { id, directory: origin.map(|origin| origin.directory) }))
 }
 
+/// How a move records its directory. The command and the node may have different working directories.
+pub(crate) fn origin_of(directory: &Path) -> String {
+    std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned()).to_string_lossy().into_owned()
+}
+
 /// The ID of the move that has taken a broker's data.
 pub(crate) async fn sealed_by(source: &dyn Engine) -> Result<Option<u64>, EngineError> {
     Ok(source.get(Kind::System, SECRET).await?.as_ref().and_then(Seal::read).map(|seal| seal.id))
@@ -112,7 +117,7 @@ async fn copy_and_seal(source: &Arc<dyn Engine>, directory: &Path, target: &mut 
 
     let secret = target.secret.as_ref().map(|body| String::from_utf8_lossy(body).into_owned());
     let seal = Seal { id: rand::random(), claim: target.claim, secret };
-    let origin = Origin { id: seal.id, directory: directory.to_string_lossy().into_owned() };
+    let origin = Origin { id: seal.id, directory: origin_of(directory) };
     replace(target.broker, MOVE_SOURCE, Some(record::encode(&origin)?)).await?;
     replace(target.broker, MOVE, Some(record::encode(&seal.id)?)).await?;
     target.check_claim().await?;

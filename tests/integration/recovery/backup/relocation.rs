@@ -53,7 +53,7 @@ async fn a_node_serves_only_the_move_of_its_own_directory(backend: Backend) {
     succeeds(Command::new("cp").arg("-R").arg(source.data()).arg(&copy));
     fs::write(copy.join("keys.json"), "").unwrap();
     let mut target = empty(backend).await;
-    let report = succeeds(landline(&target, &["move"]).env(MOVE_FROM, &copy));
+    let report = succeeds(landline(&target, &["move"]).env(MOVE_FROM, "copy").current_dir(source.folder.path()));
     assert!(report.contains("does not carry leases") && report.contains("copy/keys.json"), "{report}");
 
     // The second directory is one that the node cannot see, as on Kubernetes.
@@ -66,6 +66,11 @@ async fn a_node_serves_only_the_move_of_its_own_directory(backend: Backend) {
     target.nodes[0].spec.env.push((MOVE_FROM.to_owned(), copy.display().to_string()));
     start(&mut target).await.get_topic(&topic).await.unwrap();
     fs::remove_dir_all(&copy).unwrap();
+    start(&mut target).await.get_topic(&topic).await.unwrap();
+
+    // Another host may have an unused store at the same path.
+    let unused = empty(Backend::Embedded).await;
+    succeeds(Command::new("cp").arg("-R").arg(unused.data()).arg(&copy));
     start(&mut target).await.get_topic(&topic).await.unwrap();
 }
 
