@@ -1,14 +1,18 @@
 //! The identity that push requests prove: this server is an OpenID Connect issuer of its own, with a discovery document and a
 //! key set on its port. Claims as Google's tokens have them. Source: the page on authentication of push subscriptions.
 
-use std::{collections::HashMap, hash::Hasher, sync::Arc};
+use std::{
+    collections::HashMap,
+    hash::Hasher,
+    sync::{Arc, Weak},
+};
 
 use http::HeaderValue;
 use parking_lot::Mutex;
 use serde::Serialize;
 use siphasher::sip::SipHasher13;
 
-use super::keys::{JWKS_SECONDS, Keys};
+use super::keys::{JWKS_SECONDS, KeySet, Keys};
 use crate::{
     connector::{Connector, ConnectorError},
     model::Subscription,
@@ -37,6 +41,8 @@ pub struct Issuer {
 struct Token {
     header: HeaderValue,
     until_ms: u64,
+    /// The set that signed it. After a change, endpoints may know only another key.
+    keys: Weak<KeySet>,
 }
 
 #[derive(Serialize)]
@@ -113,6 +119,7 @@ impl Issuer {
         let key = (email.clone(), audience.clone());
         if let Some(token) = self.tokens.lock().get(&key)
             && now_ms < token.until_ms
+            && token.keys.strong_count() > 0
         {
             return Ok(Some(token.header.clone()));
         }
@@ -128,7 +135,8 @@ impl Issuer {
             iat,
             exp: iat + LIFE_SECONDS,
         };
-        let token = self.keys.current().await?.sign(&claims, now_ms)?;
+        let keys = self.keys.current().await?;
+        let token = keys.sign(&claims, now_ms)?;
         let mut header = HeaderValue::try_from(format!("Bearer {token}"))
             .map_err(|_| ConnectorError::Internal("the push token is not a valid header value".into()))?;
         header.set_sensitive(true);
@@ -136,7 +144,7 @@ impl Issuer {
         if tokens.len() >= MAX_TOKENS {
             tokens.clear();
         }
-        tokens.insert(key, Token { header: header.clone(), until_ms: now_ms + REUSE_MS });
+        tokens.insert(key, Token { header: header.clone(), until_ms: now_ms + REUSE_MS, keys: Arc::downgrade(&keys) });
         Ok(Some(header))
     }
 }
@@ -155,7 +163,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        broker::embedded::Embedded,
+        broker::{Change, Effect, Expect, Kind, embedded::Embedded},
+        connector::cluster::records::PUSH_KEYS,
         model::{OidcToken, PushConfig, SubscriptionName, TopicName},
     };
 
@@ -193,6 +202,26 @@ mod tests {
         assert_eq!(claims(&named)["aud"], "my service");
         assert_eq!(issuer.bearer_token(&subscription(wanted(""))).await.unwrap().unwrap(), header);
         assert_eq!(issuer.bearer_token(&subscription(None)).await.unwrap(), None);
+    }
+
+    async fn signing_key(issuer: &Issuer) -> Option<String> {
+        let header = issuer.bearer_token(&subscription(wanted(""))).await.unwrap().unwrap();
+        jsonwebtoken::decode_header(header.to_str().unwrap().strip_prefix("Bearer ").unwrap()).unwrap().kid
+    }
+
+    #[tokio::test]
+    async fn a_cached_token_is_replaced_when_an_earlier_key_returns() {
+        let (earlier, later) = (issuer().await, issuer().await);
+        let expected = signing_key(&earlier).await;
+        assert_ne!(signing_key(&later).await, expected);
+
+        let body = earlier.connector.engine().get(Kind::System, PUSH_KEYS).await.unwrap().unwrap().body;
+        let version = later.connector.engine().get(Kind::System, PUSH_KEYS).await.unwrap().unwrap().version;
+        let change = Change::new(Kind::System, PUSH_KEYS.to_owned(), Expect::Version(version), Some(body), Effect::None);
+        later.connector.engine().change(change).await.unwrap();
+
+        later.keys.reload().await;
+        assert_eq!(signing_key(&later).await, expected);
     }
 
     #[tokio::test]

@@ -109,6 +109,12 @@ impl Keys {
         Ok(keys)
     }
 
+    /// What a node with peers does when the record changes.
+    #[cfg(test)]
+    pub(super) async fn reload(&self) {
+        self.refresh(&mut *self.known.lock().await).await.unwrap();
+    }
+
     fn follow(self: &Arc<Self>) {
         let keys = Arc::downgrade(self);
         let refresh = move || {
@@ -127,7 +133,14 @@ impl Keys {
 
     async fn refresh(&self, known: &mut Option<(Instant, Arc<KeySet>)>) -> Result<Arc<KeySet>, ConnectorError> {
         let known_keys = known.as_ref().map(|(_, set)| set.keys.as_slice()).unwrap_or_default();
-        let keys = Arc::new(self.load(known_keys).await?);
+        let loaded = self.load(known_keys).await?;
+        let is_same = known_keys.iter().map(|key| &key.stored).eq(loaded.keys.iter().map(|key| &key.stored));
+
+        // Cached tokens last only as long as their set, so it is replaced only if it has changed.
+        let keys = match known.take() {
+            Some((_, set)) if is_same => set,
+            _ => Arc::new(loaded),
+        };
         *known = Some((Instant::now(), keys.clone()));
         Ok(keys)
     }
