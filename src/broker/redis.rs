@@ -25,6 +25,7 @@ mod inspect;
 mod keys;
 mod leasing;
 mod library;
+mod lineage;
 mod maintenance;
 mod merge;
 mod node;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use redis::{RedisResult, aio::MultiplexedConnection, cmd};
 
-use super::{address::Address, replicas::Replication};
+use super::{address::Address, lineage::Lineage, replicas::Replication};
 pub use crate::broker::common::durability::Durability;
 use crate::broker::{Guarantee, common::declarations::SETTING};
 
@@ -34,6 +34,7 @@ pub enum Persistence {
 pub struct Status {
     pub run: String,
     pub replication: Replication,
+    pub lineage: Lineage,
     pub is_cluster: bool,
     is_sentinel: bool,
     /// The eviction policy, if the server can evict keys.
@@ -62,6 +63,7 @@ impl Status {
         Ok(Self {
             run: field("run_id").unwrap_or_default().to_owned(),
             replication: Replication::parse(&info),
+            lineage: Lineage::parse(&info),
             is_cluster: field("cluster_enabled") == Some("1"),
             // Valkey has renamed the field.
             is_sentinel: field("redis_mode").or(field("server_mode")) == Some("sentinel"),

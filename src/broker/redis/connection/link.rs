@@ -225,7 +225,7 @@ impl Shards {
         self.recheck_on_new_connection(link, live, status).await
     }
 
-    /// Fails if a single address now leads to another primary, and repeats the test of a hidden sync policy.
+    /// Fails if a single address now leads to the primary's successor, and repeats the test of a hidden sync policy.
     ///
     /// A new connection can fail while the open one works, as at `maxclients` or during a change of password. That proves nothing.
     async fn recheck_on_new_connection(&self, link: &Link, live: &Live, mut status: Status) -> Result<(), String> {
@@ -238,7 +238,7 @@ impl Shards {
         if reached.run == status.run {
             self.test_sync(&link.endpoint, &mut connection, &mut status).await;
             *link.status.lock() = Some(status);
-        } else if reached.replication.is_primary {
+        } else if reached.replication.is_primary && reached.lineage.replaces(&status.lineage) {
             return Err("the address leads to another primary".into());
         }
         Ok(())

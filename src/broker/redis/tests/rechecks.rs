@@ -58,7 +58,12 @@ async fn a_primary_without_its_replica_is_reported_until_it_has_another() {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_node_follows_its_address_to_another_primary_but_not_to_a_replica() {
-    let (former, promoted) = (Server::start(&[]), Server::start(&[]));
+    let former = Server::start(&[]);
+    let promoted = replica_of(&former).await;
+    // The node never sees this replica, so it cannot be its loss that makes the node look at the address.
+    run(&promoted, &format!("REPLICAOF 127.0.0.1 {}", server::free_port()));
+    eventually("the replica leaves", async || former.command::<String>(0, &["INFO"]).contains("connected_slaves:0")).await;
+
     let address = Proxy::start(former.port);
     let broker = quiet_node(&address.url(), &Arc::new(AtomicU64::new(START_MS))).await;
     let reaches = async |server: &Server| {
@@ -67,7 +72,6 @@ async fn a_node_follows_its_address_to_another_primary_but_not_to_a_replica() {
         response.is_ok_and(|values| redis::from_redis_value_ref::<String>(&values[0]).unwrap().contains(&name))
     };
 
-    run(&promoted, &format!("REPLICAOF 127.0.0.1 {}", server::free_port()));
     let mut observer = redis::Client::open(promoted.url(0)).unwrap().get_connection().unwrap();
     let mut visits = || {
         let stats: String = redis::cmd("INFO").arg("stats").query(&mut observer).unwrap();
