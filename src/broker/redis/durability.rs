@@ -36,6 +36,7 @@ pub struct Status {
     pub replication: Replication,
     pub lineage: Lineage,
     pub is_cluster: bool,
+    pub is_valkey: bool,
     is_sentinel: bool,
     /// The eviction policy, if the server can evict keys.
     eviction: Option<String>,
@@ -65,6 +66,7 @@ impl Status {
             replication: Replication::parse(&info),
             lineage: Lineage::parse(&info),
             is_cluster: field("cluster_enabled") == Some("1"),
+            is_valkey: field("valkey_version").is_some(),
             // Valkey has renamed the field.
             is_sentinel: field("redis_mode").or(field("server_mode")) == Some("sentinel"),
             eviction: eviction.map(str::to_owned),

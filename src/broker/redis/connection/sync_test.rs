@@ -15,8 +15,9 @@ use crate::broker::redis::{
 
 /// Under `everysec`, one write per second can be synced at once by chance.
 const PROMPT_WRITES: usize = 4;
-/// With I/O threads, a synced write is sometimes reported a cycle late.
-const MAX_WRITES: usize = 2 * PROMPT_WRITES;
+/// With I/O threads, a busy server sometimes misses the timeout for a synced write, but not this often in a row.
+const LATE_WRITES: usize = 8;
+const MAX_WRITES: usize = PROMPT_WRITES * LATE_WRITES;
 /// A sync under `always` blocks the server, so this need not cover it.
 const WAIT_MS: u32 = 20;
 /// The numbers below this one hash to all slots.
@@ -30,7 +31,7 @@ impl Shards {
         }
         let Some(key) = self.key_on(endpoint) else { return };
 
-        match test(connection, &key).await {
+        match test(connection, &key, status.is_valkey).await {
             Ok(result) => status.record_sync_test(result),
             // The earlier result stands, and a broken connection fails its next request.
             Err(error) => tracing::debug!(%error, "cannot test whether Redis syncs"),
@@ -44,7 +45,7 @@ impl Shards {
     }
 }
 
-async fn test(connection: &mut MultiplexedConnection, key: &str) -> RedisResult<Persistence> {
+async fn test(connection: &mut MultiplexedConnection, key: &str, is_valkey: bool) -> RedisResult<Persistence> {
     // Nothing is written to a server that lacks or denies the command.
     match cmd("WAITAOF").arg(0).arg(0).arg(WAIT_MS).exec_async(connection).await {
         Err(error) if error.code().is_some() => return Ok(Persistence::Unverified),
@@ -70,7 +71,7 @@ async fn test(connection: &mut MultiplexedConnection, key: &str) -> RedisResult<
     round.add_command(write).ignore();
     round.cmd("INFO").arg("stats").cmd("WAITAOF").arg(1).arg(0).arg(WAIT_MS).cmd("INFO").arg("stats");
 
-    let mut prompt = 0;
+    let mut tally = Tally { is_valkey, ..Tally::default() };
     for _ in 0..MAX_WRITES {
         let response: RedisResult<(String, (u32, u32), String)> = round.query_async(connection).await;
         let (before, (synced, _), after) = match response {
@@ -78,18 +79,64 @@ async fn test(connection: &mut MultiplexedConnection, key: &str) -> RedisResult<
             response => response?,
         };
 
-        match (synced, cycles(&after).zip(cycles(&before)).map(|(after, before)| after.saturating_sub(before))) {
-            (0, Some(1..)) => return Ok(Persistence::Deferred("WAITAOF shows an unsynced write".into())),
-            (1.., Some(0 | 1)) => prompt += 1,
-            _ => {}
-        }
-        if prompt == PROMPT_WRITES {
-            return Ok(Persistence::Always);
+        let elapsed = cycles(&after).zip(cycles(&before)).map(|(after, before)| after.saturating_sub(before));
+        if let Some(verdict) = tally.record(synced, elapsed) {
+            return Ok(verdict);
         }
     }
     Ok(Persistence::Unverified)
 }
 
+#[derive(Default)]
+struct Tally {
+    is_valkey: bool,
+    prompt: usize,
+    late: usize,
+    late_since_prompt: usize,
+}
+
+impl Tally {
+    /// Counts a result of `WAITAOF` and the cycles that it took. Returns the verdict once there is one.
+    fn record(&mut self, synced: u32, elapsed: Option<u64>) -> Option<Persistence> {
+        match (synced, elapsed?, self.is_valkey) {
+            // The I/O threads of Redis often take a second cycle.
+            (1.., 0 | 1, _) | (1.., 2, false) => {
+                self.prompt += 1;
+                self.late_since_prompt = 0;
+            }
+            (0, 1.., _) => {
+                self.late += 1;
+                self.late_since_prompt += 1;
+            }
+            _ => {}
+        }
+
+        if self.late_since_prompt >= LATE_WRITES {
+            return Some(Persistence::Deferred("WAITAOF shows an unsynced write".into()));
+        }
+        // If rounds are slow, the syncs of `everysec` add up, but remain a minority.
+        (self.prompt >= PROMPT_WRITES.max(self.late)).then_some(Persistence::Always)
+    }
+}
+
 fn cycles(info: &str) -> Option<u64> {
     info.lines().find_map(|line| line.strip_prefix("eventloop_cycles:")?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The verdict on a server that repeats these pairs of a result and its cycles.
+    fn verdict(is_valkey: bool, rounds: &[(u32, u64)]) -> Option<Persistence> {
+        let mut tally = Tally { is_valkey, ..Tally::default() };
+        rounds.iter().cycle().take(MAX_WRITES).find_map(|&(synced, elapsed)| tally.record(synced, Some(elapsed)))
+    }
+
+    #[test]
+    fn only_a_run_of_unsynced_writes_condemns_a_server() {
+        assert_eq!(verdict(false, &[(0, 5), (1, 2), (1, 1)]), Some(Persistence::Always));
+        assert!(matches!(verdict(false, &[(0, 1)]), Some(Persistence::Deferred(_))));
+        assert_eq!(verdict(false, &[(1, 1), (0, 1), (0, 1), (0, 1)]), None);
+    }
 }
