@@ -104,7 +104,8 @@ impl Tally {
                 self.prompt += 1;
                 self.late_since_prompt = 0;
             }
-            (0, 1.., _) => {
+            // Valkey reports a write as synced after a cycle without writes.
+            (0, 1.., _) | (1.., 2.., true) => {
                 self.late += 1;
                 self.late_since_prompt += 1;
             }
@@ -138,5 +139,12 @@ mod tests {
         assert_eq!(verdict(false, &[(0, 5), (1, 2), (1, 1)]), Some(Persistence::Always));
         assert!(matches!(verdict(false, &[(0, 1)]), Some(Persistence::Deferred(_))));
         assert_eq!(verdict(false, &[(1, 1), (0, 1), (0, 1), (0, 1)]), None);
+    }
+
+    #[test]
+    fn a_second_cycle_is_late_only_on_valkey() {
+        assert!(matches!(verdict(true, &[(1, 2)]), Some(Persistence::Deferred(_))));
+        assert_eq!(verdict(true, &[(1, 1)]), Some(Persistence::Always));
+        assert_eq!(verdict(false, &[(1, 2)]), Some(Persistence::Always));
     }
 }
