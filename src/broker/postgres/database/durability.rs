@@ -21,6 +21,7 @@ pub const SETTINGS: &str = "
            coalesce(array_agg(state IS NOT NULL), '{}') AS are_visible,
            coalesce(array_agg(flush_lsn IS NOT NULL), '{}') AS have_flushed,
            coalesce(array_agg(replay_lsn IS NOT NULL), '{}') AS have_replayed,
+           coalesce(array_agg(r.pid IN (SELECT pid FROM pg_stat_progress_basebackup)), '{}') AS are_backups,
            ARRAY(SELECT slot_name::text FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary) AS physical_slots
     FROM pg_stat_replication r LEFT JOIN pg_replication_slots ON active_pid = r.pid";
 

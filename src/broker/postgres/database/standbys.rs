@@ -12,6 +12,8 @@ use crate::broker::EngineError;
 const ARCHIVERS: [&str; 2] = ["pg_receivewal", "barman_receive_wal"];
 /// The default name of `pg_basebackup`, and the prefix of its temporary slot.
 const BASE_BACKUP: &str = "pg_basebackup";
+/// The default name of Barman's instance of it. Names identify a backup before the server reports its progress.
+const BARMAN_BACKUP: &str = "barman_streaming_backup";
 
 /// A value of `synchronous_standby_names`, which the server has validated.
 pub struct StandbyNames {
@@ -85,6 +87,7 @@ impl Sender {
         let are_visible: Vec<bool> = row.try_get("are_visible")?;
         let have_flushed: Vec<bool> = row.try_get("have_flushed")?;
         let have_replayed: Vec<bool> = row.try_get("have_replayed")?;
+        let are_backups: Vec<bool> = row.try_get("are_backups")?;
 
         let is_named_archiver = |index: usize, name: &str| {
             ARCHIVERS.contains(&name) || declared_archivers.iter().any(|declared| declared == name || declared == slots[index])
@@ -92,7 +95,8 @@ impl Sender {
         let role = |index: usize, name: &str| match (are_visible[index], have_flushed[index], have_replayed[index]) {
             _ if are_logical[index] => Role::Logical,
             (true, _, true) => Role::Standby,
-            _ if name == BASE_BACKUP || slots[index].starts_with(BASE_BACKUP) => Role::Passive,
+            _ if are_backups[index] || [BASE_BACKUP, BARMAN_BACKUP].contains(&name) => Role::Passive,
+            _ if slots[index].starts_with(BASE_BACKUP) => Role::Passive,
             (true, false, false) => Role::Passive,
             (true, true, false) => Role::Archiver,
             (false, ..) if is_named_archiver(index, name) => Role::Archiver,

@@ -275,6 +275,25 @@ async fn a_base_backup_neither_stops_a_node_nor_passes_for_a_standby() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_role_without_statistics_does_not_take_a_base_backup_for_a_standby() {
+    let server = Server::start("");
+    server.sql(CREATE_GREEN);
+    let _starting = server.wal_reader("barman_streaming_backup");
+    // Nothing reads the archive, so the backup does not end.
+    let mut command = server.tool("pg_basebackup", "postgres");
+    command.args(["-d", "application_name=nightly", "-D", "-", "-Ft", "-Xnone", "-cfast"]);
+    let mut backup = command.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    eventually("the backup runs", async || server.sql("SELECT count(*) FROM pg_stat_progress_basebackup") == "1").await;
+
+    let rig = Rig::on(&server.url().replace("landline:secret", "green")).await;
+    let risks = rig.broker.guarantee().risks.concat();
+    drop(backup.stdout.take());
+    backup.wait().unwrap();
+    assert!(!risks.contains("asynchronously"), "{risks}");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
 async fn the_commit_of_a_long_statement_has_not_stalled_when_it_begins_to_wait() {
     let server = Server::start("");
     let database = Database::new(Url::parse(&server.url()).unwrap(), Durability::default(), runtime::Handle::current()).unwrap();
