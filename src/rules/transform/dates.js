@@ -1,7 +1,7 @@
 // Makes Date behave as in V8 on a machine whose time zone is UTC, whatever the zone of this one.
 (() => {
   const NativeDate = Date;
-  const { UTC, prototype } = NativeDate;
+  const { UTC, parse: parseNatively, prototype } = NativeDate;
   const unbound = (method) => Function.prototype.call.bind(method);
   // A function that reads RegExp.$1 must not see the matches that are made here.
   const exec = unbound(RegExp.prototype.exec);
@@ -11,8 +11,12 @@
   const ZONES = { __proto__: null, z: 0, ut: 0, utc: 0, gmt: 0, edt: -4, est: -5, cdt: -5, cst: -6, mdt: -6, mst: -7, pdt: -7, pst: -8 };
   const ISO_DAY = /^(\d{4}|[+-]\d{6})(?!\d)(?:-(0[1-9]|1[0-2])(?!\d)(?:-(0[1-9]|[12]\d|3[01])(?!\d))?)?/;
   const ISO_TIME = /^(?:T(\d\d):(\d\d)(?::(\d\d)(?:\.(\d+))?)?(?:Z|([+-])([01]\d|2[0-3]):?([0-5]\d))?)?$/i;
-  // What Python and SQL databases write. `parseLoosely` has the same result, but is several times slower.
-  const SQL_TIME = /^ (\d\d):(\d\d):([0-5]\d)(?:\.(\d+))?(?:([+-])(\d\d)(?::?([0-5]\d))?)?$/;
+  // What most programs write: RFC 3339, also as Python and SQL databases vary it, and RFC 2822. The native parser is many times
+  // faster than this script, and agrees with V8 on RFC 2822 and on complete ISO times, provided that every field is in range.
+  const RFC_3339 =
+    /^([1-9]\d\d\d-(?:0[1-9]|1[0-2])-(?:0[1-9]|[12]\d|3[01]))(?:[T ]((?:[01]\d|2[0-3]):[0-5]\d:[0-5]\d(?:\.\d{1,9})?)(Z|[+-](?:[01]\d|2[0-3])(?::?[0-5]\d)?)?)?$/;
+  const RFC_2822 =
+    /^(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun), )?(?:0?[1-9]|[12]\d|3[01]) (?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec) [1-9]\d\d\d (?:[01]\d|2[0-3]):[0-5]\d:[0-5]\d (?:GMT|[+-](?:[01]\d|2[0-3])[0-5]\d)$/;
   const TOKEN = /(\d+)|([^\0-@\s]+)|[^]/y;
   const DIGITS = /\d*/y;
   // The Gregorian calendar repeats after 400 years.
@@ -33,16 +37,24 @@
   }
 
   function parse(text) {
+    const common = exec(RFC_3339, text);
+    if (common) {
+      const zone = common[3] ?? "Z";
+      // V8 accepts an offset without minutes only after a space.
+      if (zone.length === 3 && text[10] === "T") return NaN;
+      return parseNatively(`${common[1]}T${common[2] ?? "00:00:00"}${zone.length === 3 ? `${zone}:00` : zone}`);
+    }
+    if (exec(RFC_2822, text)) return parseNatively(text);
     if (text.includes("\0") || text.startsWith("-000000")) return NaN;
 
     const day = exec(ISO_DAY, text);
     if (!day) return parseLoosely(text, []);
 
     const rest = text.slice(day[0].length);
-    const time = exec(ISO_TIME, rest) ?? (day[3] && day[1] > 99 && exec(SQL_TIME, rest));
+    const time = exec(ISO_TIME, rest);
     if (time) {
       const [, hour = 0, minute = 0, second = 0, fraction = "0", sign, zoneHours = 0, zoneMinutes = 0] = time;
-      if (hour === "24" && rest[0] !== " " && +fraction > 0) return NaN;
+      if (hour === "24" && +fraction > 0) return NaN;
 
       const offset = (sign === "-" ? -1 : 1) * (zoneHours * 60 + +zoneMinutes);
       return instant(+day[1], +(day[2] ?? 1), +(day[3] ?? 1), [+hour, +minute, +second, millisecondsOf(fraction)], offset);

@@ -58,6 +58,26 @@ fn common_built_ins_have_the_results_of_node() {
     assert!(differences.is_empty(), "{differences}");
 }
 
+/// The expected values are those of Node.js.
+#[test]
+fn common_spellings_of_dates_have_the_results_of_node_at_their_edges() {
+    let mut parser = instance("function f(m) { return { data: String(new Date(m.data).toJSON()) }; }");
+    for (text, expected) in [
+        ("2026-02-31", "2026-03-03T00:00:00.000Z"),
+        ("2026-05-04T10:20:30.999999999", "2026-05-04T10:20:30.999Z"),
+        ("2026-05-04T10:20:30-0030", "2026-05-04T10:50:30.000Z"),
+        ("2026-05-04 10:20:30+02", "2026-05-04T08:20:30.000Z"),
+        ("Mon, 4 May 2026 10:20:30 -0700", "2026-05-04T17:20:30.000Z"),
+        ("31 Apr 2026 10:20:30 GMT", "2026-05-01T10:20:30.000Z"),
+        ("2026-05-04T10:20:30+02", "null"),
+        ("2026-05-04 10:20:30,123", "null"),
+        ("Mon May 04 10:20:30 CEST 2026", "null"),
+    ] {
+        let result = parser.call(&EncodedMessage::encode(text.as_bytes(), [], ""), &metadata()).unwrap().unwrap();
+        assert_eq!(String::from_utf8_lossy(result.data()), expected, "{text}");
+    }
+}
+
 #[test]
 fn a_function_with_an_unsupported_option_still_runs() {
     let code = "function f() { return { data: (1234.5).toLocaleString('de-DE') }; }";
