@@ -61,8 +61,48 @@
     return [BigInt(text.slice(start, end)), end];
   }
 
+  // A sort compares each string many times. Short strings therefore get a key that `<` orders by their letters and numbers.
+  // The limits bound the memory of the keys, and the work for a string of which only the start matters.
+  const MAX_KEYS = 20000, MAX_KEYED_LENGTH = 100;
+  const plainKeys = new Map(), numericKeys = new Map();
+  const weights = { __proto__: null };
+
+  function weightOf(character) {
+    const rank = rankOf(character.toLowerCase());
+    return isAccent(character) ? "" : String.fromCharCode(rank >> 8, rank & 255);
+  }
+
+  function addKey(keys, text) {
+    const letters = decompose(text), parts = [], isNumeric = keys === numericKeys;
+    for (let at = 0; at < letters.length; ) {
+      const character = letters[at];
+      if (isNumeric && isDigit(character)) {
+        const [number, end] = numberAt(letters, at);
+        const digits = `${number}`;
+        parts.push((weights[0] ??= weightOf("0")), String.fromCharCode(digits.length), digits);
+        at = end;
+      } else {
+        parts[parts.length] = weights[character] ??= weightOf(character);
+        at++;
+      }
+    }
+    const key = parts.join("");
+    if (keys.size === MAX_KEYS) keys.clear();
+    keys.set(text, key);
+    return key;
+  }
+
   String.prototype.localeCompare = function (other, _, options) {
-    const [a, b] = [decompose(`${this}`), decompose(`${other}`)];
+    const a = typeof this === "string" ? this : `${this}`, b = typeof other === "string" ? other : `${other}`;
+    if (a.length <= MAX_KEYED_LENGTH && b.length <= MAX_KEYED_LENGTH) {
+      const keys = options?.numeric ? numericKeys : plainKeys;
+      const x = keys.get(a) ?? addKey(keys, a), y = keys.get(b) ?? addKey(keys, b);
+      if (x !== y) return x < y ? -1 : 1;
+    }
+    return a === b ? 0 : compare(decompose(a), decompose(b), options);
+  };
+
+  function compare(a, b, options) {
     const isNumeric = options?.numeric;
     let i = 0, j = 0, byAccent = 0, byCase = 0;
 
@@ -95,5 +135,5 @@
     const sensitivity = options?.sensitivity ?? "variant";
     if (byAccent && (sensitivity === "variant" || sensitivity === "accent")) return Math.sign(byAccent);
     return sensitivity === "variant" || sensitivity === "case" ? byCase : 0;
-  };
+  }
 })();

@@ -79,6 +79,19 @@ fn common_spellings_of_dates_have_the_results_of_node_at_their_edges() {
 }
 
 #[test]
+fn a_sort_by_locale_decomposes_each_string_once() {
+    let code = "function f() {
+        const normalize = String.prototype.normalize;
+        let calls = 0;
+        String.prototype.normalize = function (form) { calls++; return normalize.call(this, form); };
+        const names = Array.from({ length: 100 }, (_, n) => '\u{e9}' + (n * 37 % 100));
+        names.sort((a, b) => a.localeCompare(b, 'en', { numeric: true }));
+        return { data: [calls, names.every((name, n) => name === '\u{e9}' + n)].join() };
+    }";
+    assert_eq!(call(code, &EncodedMessage::encode(b"x", [], "")).unwrap().unwrap().data(), b"100,true");
+}
+
+#[test]
 fn a_function_with_an_unsupported_option_still_runs() {
     let code = "function f() { return { data: (1234.5).toLocaleString('de-DE') }; }";
     assert_eq!(call(code, &EncodedMessage::encode(b"x", [], "")).unwrap().unwrap().data(), b"1234.5");
