@@ -210,10 +210,11 @@ fn scripts_for(code: &str) -> impl Iterator<Item = &'static str> {
     let names = |words: &[&str]| words.iter().any(|word| code.contains(word));
     // A stored function with an unsupported call keeps the results that it has always had.
     let needs_locale = names(&["toLocale", "localeCompare"]) && UnsupportedCall::find(code).is_none();
+    // This script slows every match, so `RegExp.prototype` or the end of a sentence must not load it.
+    let needs_last_match = names(&["RegExp.$", "RegExp.last", "RegExp.left", "RegExp.right", "RegExp.input", "RegExp["]);
 
     // The last replaces a method whose original the others keep.
-    let scripts =
-        [(PRELUDE, true), (DATES, names(&["Date"])), (LOCALE, needs_locale), (LAST_MATCH, names(&["RegExp.", "RegExp["]))];
+    let scripts = [(PRELUDE, true), (DATES, names(&["Date"])), (LOCALE, needs_locale), (LAST_MATCH, needs_last_match)];
     scripts.into_iter().filter_map(|(script, is_needed)| is_needed.then_some(script))
 }
 

@@ -92,6 +92,15 @@ fn a_sort_by_locale_decomposes_each_string_once() {
 }
 
 #[test]
+fn only_code_that_reads_the_last_match_pays_for_it() {
+    let is_loaded = |code: &str| scripts_for(code).any(|script| script == LAST_MATCH);
+    for property in [".$1", ".$_", ".input", ".lastMatch", ".lastParen", ".leftContext", ".rightContext", "['$&']"] {
+        assert!(is_loaded(&format!("RegExp{property}")), "{property}");
+    }
+    assert!(!is_loaded("/* Splits at a RegExp. */ RegExp.prototype.test"));
+}
+
+#[test]
 fn a_function_with_an_unsupported_option_still_runs() {
     let code = "function f() { return { data: (1234.5).toLocaleString('de-DE') }; }";
     assert_eq!(call(code, &EncodedMessage::encode(b"x", [], "")).unwrap().unwrap().data(), b"1234.5");
