@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::ConnectorError;
+use crate::broker::EngineError;
 
 /// With the backoff, this outlasts a burst of changes of about two seconds.
 const MAX_ATTEMPTS: u32 = 64;
@@ -11,6 +12,33 @@ const QUICK_ATTEMPTS: u32 = 4;
 /// The longest backoff grows by this much with each attempt.
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
 
+/// Updates a record. `attempt` reads it, and writes it at the version that it has read. If `attempt` returns `None`, another change
+/// came first, and it runs again.
+///
+/// # Errors
+/// [`ConnectorError::Contended`] when no attempt is left.
+pub(super) async fn update_record<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, ConnectorError>
+where
+    F: Future<Output = Result<Option<T>, ConnectorError>>,
+{
+    let mut retries = RetryBudget::default();
+    loop {
+        if let Some(result) = Box::pin(attempt()).await? {
+            return Ok(result);
+        }
+        retries.spend().await?;
+    }
+}
+
+/// The result of a write, or `None` if another change came first.
+pub(super) fn unless_conflict<T>(written: Result<T, EngineError>) -> Result<Option<T>, ConnectorError> {
+    match written {
+        Err(EngineError::Conflict(_)) => Ok(None),
+        written => Ok(Some(written?)),
+    }
+}
+
+/// For a loop that [`update_record`] does not fit.
 #[derive(Default)]
 pub(super) struct RetryBudget {
     failed_attempts: u32,

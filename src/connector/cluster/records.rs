@@ -16,6 +16,14 @@ pub async fn write(broker: &dyn Engine, name: &str, version: u64, body: Bytes) -
     broker.change(change(name, version, Some(body))).await
 }
 
+/// Leaves an existing record as it is.
+pub async fn create_if_absent(broker: &dyn Engine, name: &str, body: Bytes) -> Result<(), EngineError> {
+    match write(broker, name, ABSENT, body).await {
+        Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
 /// A failure is only logged: another node has deleted the record already, or will later.
 pub async fn delete(broker: &dyn Engine, name: &str, version: u64) {
     if let Err(error) = broker.change(change(name, version, None)).await {
