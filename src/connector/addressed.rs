@@ -8,9 +8,14 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use serde::Deserialize;
 
-use super::{ConnectorError, cluster::records::ADDRESSED_TOPICS, record};
+use super::{
+    ConnectorError,
+    cluster::records::{self, ADDRESSED_TOPICS},
+    record,
+    retry_budget::unless_conflict,
+};
 use crate::{
-    broker::{Change, Effect, Engine, EngineError, Expect, Kind, engine::pages::Pages},
+    broker::{Engine, EngineError, Kind, engine::pages::Pages},
     model::TopicName,
 };
 
@@ -33,11 +38,7 @@ pub(crate) async fn mark(broker: &dyn Engine, topic: &TopicName) -> Result<(), E
     if is_marked(broker, topic).await? {
         return Ok(());
     }
-    let body = Some(Bytes::from_static(b"{}"));
-    match broker.change(Change::new(Kind::System, name(topic), Expect::Absent, body, Effect::None)).await {
-        Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
-        Err(error) => Err(error),
-    }
+    records::create_if_absent(broker, &name(topic), Bytes::from_static(b"{}")).await
 }
 
 /// Removes the markers of deleted topics that no resource refers to.
@@ -64,11 +65,7 @@ pub(super) async fn remove_unused(broker: &dyn Engine) -> Result<(), ConnectorEr
     }
 
     for marker in unused.into_values() {
-        let expect = Expect::Version(marker.version);
-        match broker.change(Change::new(Kind::System, marker.name, expect, None, Effect::None)).await {
-            Ok(_) | Err(EngineError::Conflict(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        unless_conflict(broker.change(records::change(&marker.name, marker.version, None)).await)?;
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use super::{
     record,
     supervisor::Supervisor,
 };
-use crate::broker::{Engine, EngineError, Kind};
+use crate::broker::{Engine, Kind};
 
 pub(crate) async fn read(broker: &dyn Engine) -> Result<Option<u64>, ConnectorError> {
     broker.get(Kind::System, DATA_ID).await?.as_ref().map(record::decode).transpose()
@@ -28,10 +28,7 @@ async fn create_if_absent(broker: &dyn Engine) -> Result<(), ConnectorError> {
         return Ok(());
     }
 
-    match records::write(broker, DATA_ID, ABSENT, record::encode(&rand::random::<u64>())?).await {
-        Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
+    Ok(records::create_if_absent(broker, DATA_ID, record::encode(&rand::random::<u64>())?).await?)
 }
 
 /// Gives the data an ID, and a new one whenever the broker has lost its data.

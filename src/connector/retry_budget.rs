@@ -38,6 +38,15 @@ pub(super) fn unless_conflict<T>(written: Result<T, EngineError>) -> Result<Opti
     }
 }
 
+/// Whether a change of a resource was written. False if another change came first, or has deleted what this one names.
+pub(super) fn was_written(outcome: Result<u64, EngineError>) -> Result<bool, ConnectorError> {
+    match outcome {
+        Ok(_) => Ok(true),
+        Err(EngineError::Conflict(_) | EngineError::Gone) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// For a loop that [`update_record`] does not fit.
 #[derive(Default)]
 pub(super) struct RetryBudget {

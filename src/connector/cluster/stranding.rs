@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::records::{self, ABSENT, CLEAN_STOP};
+use super::records::{self, CLEAN_STOP};
 use crate::{
-    broker::{Engine, EngineError, Kind},
+    broker::{Engine, Kind},
     connector::{ConnectorError, record},
     rules::expiry::STRANDED_MS,
     util::held_clock,
@@ -108,10 +108,7 @@ impl Stranding {
     /// Call on a single node, once its streams have ended.
     pub async fn note_clean_stop(&self) -> Result<(), ConnectorError> {
         let body = record::encode(&CleanStop { stranded_ms: self.last_ms() })?;
-        match records::write(self.broker.as_ref(), CLEAN_STOP, ABSENT, body).await {
-            Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        Ok(records::create_if_absent(self.broker.as_ref(), CLEAN_STOP, body).await?)
     }
 }
 

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::Resources;
 use crate::{
-    broker::{EngineError, Kind},
+    broker::Kind,
     connector::{
         ConnectorError,
         cluster::records::{self, RESTORES},
         record,
-        retry_budget::RetryBudget,
+        retry_budget::{unless_conflict, update_record},
     },
 };
 
@@ -67,8 +67,7 @@ impl Resources {
 
     /// Takes over a restore. Each subscription of `planned` continues where an earlier run has stopped.
     pub(crate) async fn claim_restore(&self, run: u64, targets: u64, planned: Progress) -> Result<Claim, ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (found, version) = self.checkpoint(run).await?.unwrap_or((Checkpoint::default(), records::ABSENT));
             let messages = if found.targets == targets { found.messages } else { 0 };
             let mut progress = planned.clone();
@@ -77,11 +76,9 @@ impl Resources {
             }
 
             let checkpoint = Checkpoint { targets, messages, updated_ms: 0, progress };
-            if let Some(claim) = self.save_checkpoint(Claim { run, version, checkpoint }).await? {
-                return Ok(claim);
-            }
-            retries.spend().await?;
-        }
+            self.save_checkpoint(Claim { run, version, checkpoint }).await
+        })
+        .await
     }
 
     pub(crate) async fn check_claim(&self, claim: &Claim) -> Result<(), ConnectorError> {
@@ -101,20 +98,17 @@ impl Resources {
     /// Call before a seek, which can remove restored messages. A restore that is running fails, and its next run gives the
     /// subscription all its messages again.
     pub(in crate::connector) async fn restart_restores_of(&self, subscription: u64) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
         for found in records::list(self.broker.as_ref(), RESTORES).await? {
             let Ok(run) = u64::from_str_radix(&found.name[RESTORES.len()..], 16) else { continue };
 
-            while let Some((mut checkpoint, version)) = self.checkpoint(run).await?
-                && let Some(restored) = checkpoint.progress.restored.get_mut(&subscription)
-            {
+            update_record(|| async {
+                let Some((mut checkpoint, version)) = self.checkpoint(run).await? else { return Ok(Some(())) };
+                let Some(restored) = checkpoint.progress.restored.get_mut(&subscription) else { return Ok(Some(())) };
                 *restored = 0;
                 checkpoint.messages = 0;
-                if self.save_checkpoint(Claim { run, version, checkpoint }).await?.is_some() {
-                    break;
-                }
-                retries.spend().await?;
-            }
+                Ok(self.save_checkpoint(Claim { run, version, checkpoint }).await?.map(drop))
+            })
+            .await?;
         }
         Ok(())
     }
@@ -124,18 +118,12 @@ impl Resources {
         claim.checkpoint.updated_ms = self.broker.now_ms();
         let body = record::encode(&claim.checkpoint)?;
 
-        match records::write(self.broker.as_ref(), &record_name(claim.run), claim.version, body).await {
-            Ok(version) => Ok(Some(Claim { version, ..claim })),
-            Err(EngineError::Conflict(_)) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        let written = records::write(self.broker.as_ref(), &record_name(claim.run), claim.version, body).await;
+        Ok(unless_conflict(written)?.map(|version| Claim { version, ..claim }))
     }
 
     pub(crate) async fn finish_restore(&self, claim: Claim) -> Result<(), ConnectorError> {
-        match self.broker.change(records::change(&record_name(claim.run), claim.version, None)).await {
-            Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        unless_conflict(self.broker.change(records::change(&record_name(claim.run), claim.version, None)).await).map(drop)
     }
 
     pub(in crate::connector) async fn remove_abandoned_checkpoints(&self) -> Result<(), ConnectorError> {

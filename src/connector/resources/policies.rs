@@ -9,8 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Resources;
 use crate::{
-    broker::{Change, Effect, EngineError, Expect, Identity, Kind},
-    connector::{ConnectorError, record, retry_budget::RetryBudget},
+    broker::{Change, Effect, Expect, Identity, Kind},
+    connector::{
+        ConnectorError, record,
+        retry_budget::{unless_conflict, update_record},
+    },
     model::{
         Name, NameError,
         access::{AccessPolicy, Binding, PERMISSIONS, PermissionSet, is_custom_role, is_policy_member},
@@ -179,25 +182,20 @@ impl Resources {
         let resource = Resource::parse(resource)?;
         policy.iter().try_for_each(check)?;
         let incarnation = self.incarnation(&resource).await?.ok_or_else(|| ConnectorError::NotFound(resource.id.clone()))?;
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (stored, version, expect) = self.stored_policy(&resource, incarnation).await?;
             if !expected.is_empty() && etag(version) != expected {
                 return Err(ConnectorError::PolicyChanged);
             }
-            let Some(mut policy) = policy.clone() else { return Ok((stored, etag(version))) };
+            let Some(mut policy) = policy.clone() else { return Ok(Some((stored, etag(version)))) };
             self.check_roles(&policy.bindings, &stored)?;
             policy.bindings = without_duplicates(policy.bindings);
             let body = Some(record::encode(&Stored { incarnation, policy: policy.clone() })?);
             let change = Change::new(Kind::Policy, resource.name.clone(), expect, body, Effect::None);
             let change = record::preserve_unknown_fields::<Stored>(self.broker.as_ref(), change).await?;
-            match self.broker.change(change).await {
-                Ok(version) => return Ok((policy, etag(version))),
-                Err(EngineError::Conflict(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-            retries.spend().await?;
-        }
+            Ok(unless_conflict(self.broker.change(change).await)?.map(|version| (policy, etag(version))))
+        })
+        .await
     }
 
     /// Stores the policy of a resource that is about to be created with this incarnation. Until then, it has no effect.
@@ -228,21 +226,17 @@ impl Resources {
         prepared: AccessPolicy,
     ) -> Result<(), ConnectorError> {
         let resource = Resource::parse(resource)?;
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (stored, version, expect) = self.stored_policy(&resource, incarnation).await?;
             if (version != 0 && stored != prepared) || self.incarnation(&resource).await? != Some(incarnation) {
-                return Ok(());
+                return Ok(Some(()));
             }
 
             let body = Some(record::encode(&Stored { incarnation, policy: prepared.clone() })?);
             let change = Change::new(Kind::Policy, resource.name.clone(), expect, body, Effect::None);
-            match self.broker.change(change).await {
-                Ok(_) => return Ok(()),
-                Err(EngineError::Conflict(_)) => retries.spend().await?,
-                Err(error) => return Err(error.into()),
-            }
-        }
+            unless_conflict(self.broker.change(change).await.map(drop))
+        })
+        .await
     }
 
     /// Which of these permissions the caller has: without authentication all of them on a resource that exists, and none on

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind},
     budget::Pools,
-    connector::{ConnectorError, draft::DefinitionDraft, record, retry_budget::RetryBudget},
+    connector::{ConnectorError, draft::DefinitionDraft, record, retry_budget::update_record},
     model::{
         Definition, NameError, Schema, SchemaName, SchemaRevision, SchemaType,
         limits::{MAX_SCHEMA_BYTES, MAX_SCHEMA_REVISIONS},
@@ -256,17 +256,14 @@ impl Resources {
     ) -> Result<SchemaView, ConnectorError> {
         let definition = Arc::new(definition(draft)?);
         check_definition(&self.pools, name.as_str(), &definition).await?;
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (mut schema, version) = self.read_schema(name).await?;
             super::check_version(expected, version)?;
             check_follows(&self.pools, &schema, &definition).await?;
             append(&mut schema, definition.as_ref().clone(), self.broker.now_ms())?;
-            if let Some(view) = self.replace_schema(schema, version).await? {
-                return Ok(view);
-            }
-            retries.spend().await?;
-        }
+            self.replace_schema(schema, version).await
+        })
+        .await
     }
 
     /// Makes an older revision the newest by adding a copy of it.
@@ -295,17 +292,14 @@ impl Resources {
     async fn change_schema(
         &self,
         name: &SchemaName,
-        change: impl Fn(&mut Schema) -> Result<(), ConnectorError> + Send,
+        change: impl Fn(&mut Schema) -> Result<(), ConnectorError>,
     ) -> Result<SchemaView, ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (mut schema, version) = self.read_schema(name).await?;
             change(&mut schema)?;
-            if let Some(view) = self.replace_schema(schema, version).await? {
-                return Ok(view);
-            }
-            retries.spend().await?;
-        }
+            self.replace_schema(schema, version).await
+        })
+        .await
     }
 
     /// Writes a schema and answers its newest revision; none when another change came first.
@@ -322,13 +316,13 @@ impl Resources {
 
     /// Deletes a schema with all of its revisions. Topics that use it refuse messages until their settings change.
     pub async fn delete_schema(&self, name: &SchemaName) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (schema, version) = self.read_schema(name).await?;
-            if self.keep_schema(&schema).await? && self.delete_record(Kind::Schema, name.as_str(), version, Effect::None).await? {
-                return self.renew_topics_of(name).await;
-            }
-            retries.spend().await?;
-        }
+            let is_deleted = self.keep_schema(&schema).await?
+                && self.delete_record(Kind::Schema, name.as_str(), version, Effect::None).await?;
+            Ok(is_deleted.then_some(()))
+        })
+        .await?;
+        self.renew_topics_of(name).await
     }
 }

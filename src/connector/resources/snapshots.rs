@@ -19,7 +19,7 @@ use crate::{
         census::{Census, Counts},
         draft::{SnapshotDraft, Span},
         record,
-        retry_budget::RetryBudget,
+        retry_budget::{unless_conflict, update_record},
     },
     model::{
         Snapshot, SnapshotName, SubscriptionName,
@@ -131,16 +131,16 @@ impl Resources {
             Some(record::encode(&created)?),
             Effect::TakeSnapshot { snapshot: snapshot.incarnation, queue: queue_ref(subscription) },
         );
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             match self.catalog.change(change.clone()).await {
-                Ok(_) => return self.snapshot_view(snapshot).await,
-                Err(EngineError::Conflict(_)) => self.make_way(&name).await?,
-                Err(EngineError::Gone) => return Err(ConnectorError::not_found(source)),
-                Err(error) => return Err(error.into()),
+                Ok(_) => Ok(Some(())),
+                Err(EngineError::Conflict(_)) => self.make_way(&name).await.map(|()| None),
+                Err(EngineError::Gone) => Err(ConnectorError::not_found(source)),
+                Err(error) => Err(error.into()),
             }
-            retries.spend().await?;
-        }
+        })
+        .await?;
+        self.snapshot_view(snapshot).await
     }
 
     /// `labels` are the new snapshot's.
@@ -226,8 +226,7 @@ impl Resources {
     pub async fn update_snapshot(&self, draft: SnapshotDraft, mask: &[String]) -> Result<SnapshotView, ConnectorError> {
         let name = SnapshotName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
-        let mut retries = RetryBudget::default();
-        loop {
+        let updated = update_record(|| async {
             let (mut next, version) = self.read_snapshot(&name).await?;
             let mut merged = SnapshotDraft {
                 name: name.to_string(),
@@ -245,25 +244,19 @@ impl Resources {
                 Some(record::encode(&next)?),
                 Effect::None,
             );
-            match self.catalog.change(change).await {
-                Ok(_) => return self.snapshot_view(next).await,
-                Err(EngineError::Conflict(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-            retries.spend().await?;
-        }
+            Ok(unless_conflict(self.catalog.change(change).await)?.map(|_| next))
+        })
+        .await?;
+        self.snapshot_view(updated).await
     }
 
     /// Deletes a snapshot.
     pub async fn delete_snapshot(&self, name: &SnapshotName) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (snapshot, version) = self.read_snapshot(name).await?;
-            if self.delete_snapshot_at(&snapshot, version).await? {
-                return Ok(());
-            }
-            retries.spend().await?;
-        }
+            Ok(self.delete_snapshot_at(&snapshot, version).await?.then_some(()))
+        })
+        .await
     }
 }
 

@@ -17,7 +17,12 @@ use super::{
 };
 use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueStats},
-    connector::{ConnectorError, draft::SubscriptionDraft, record, retry_budget::RetryBudget},
+    connector::{
+        ConnectorError,
+        draft::SubscriptionDraft,
+        record,
+        retry_budget::{RetryBudget, update_record, was_written},
+    },
     model::{
         ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName,
         export::{Export, Fault},
@@ -315,50 +320,41 @@ impl Resources {
     /// Replaces the push configuration; one without endpoint makes a pull subscription. The backlog stays.
     pub async fn modify_push_config(&self, name: &SubscriptionName, push_config: &PushConfig) -> Result<(), ConnectorError> {
         let push_config = self.options.push_config(push_config)?;
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (mut next, version) = self.read_stored(name).await?;
             next.subscription.push_config = push_config.clone();
             let mut next = next.effective();
             self.check_combination(&next)?;
-            if self.write(&mut next, version).await? {
-                return Ok(());
-            }
-            retries.spend().await?;
-        }
+            Ok(self.write(&mut next, version).await?.then_some(()))
+        })
+        .await
     }
 
     /// Takes a subscription off its topic for good: its backlog is dropped, it gets nothing new and can't be pulled. Doing it
     /// again changes nothing.
     pub async fn detach_subscription(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (mut next, version) = self.read_stored(name).await?;
             if next.subscription.detached {
-                return Ok(());
+                return Ok(Some(()));
             }
             next.subscription.detached = true;
             let detach = async {
                 self.catalog.yield_to_publishes(&next.subscription.topic).await;
                 self.write_with(&next, version, Effect::DetachQueue(queue_ref(&next.subscription))).await
             };
-            if self.undoably(Action::Detach, name.as_str(), detach).await? {
-                return Ok(());
-            }
-            retries.spend().await?;
-        }
+            Ok(self.undoably(Action::Detach, name.as_str(), detach).await?.then_some(()))
+        })
+        .await
     }
 
     /// Deletes a subscription with its backlog.
     pub async fn delete_subscription(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (subscription, version) = self.read_subscription(name).await?;
-            if self.delete_at(&subscription, version).await? {
-                return Ok(());
-            }
-            retries.spend().await?;
-        }
+            Ok(self.delete_at(&subscription, version).await?.then_some(()))
+        })
+        .await
     }
 
     /// Deletes a subscription only if it is detached.
@@ -403,14 +399,6 @@ impl Resources {
 fn update(next: &Stored, version: u64, effect: Effect) -> Result<Change, ConnectorError> {
     let name = next.subscription.name.to_string();
     Ok(Change::new(Kind::Subscription, name, Expect::Version(version), Some(record::encode(next)?), effect))
-}
-
-fn was_written(outcome: Result<u64, EngineError>) -> Result<bool, ConnectorError> {
-    match outcome {
-        Ok(_) => Ok(true),
-        Err(EngineError::Conflict(_) | EngineError::Gone) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
 }
 
 fn changed<T: Clone + Default + PartialEq>(before: &T, after: &T) -> T {

@@ -20,7 +20,7 @@ use crate::{
         draft::{DELETED_SCHEMA, SchemaDraft, Span, TopicDraft},
         encryption::{KeyHistory, TopicKey},
         record,
-        retry_budget::RetryBudget,
+        retry_budget::{update_record, was_written},
     },
     model::{
         Snapshot, StoragePolicy, Topic, TopicName,
@@ -306,8 +306,7 @@ impl Resources {
     ) -> Result<Option<TopicView>, ConnectorError> {
         let name = TopicName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (current, version) = self.read_stored_topic(&name).await?;
             super::check_version(expected, version)?;
             let (mut merged, mut next) = (to_draft(&current.topic), current);
@@ -325,7 +324,7 @@ impl Resources {
                 }
                 self.set_topic_field(&mut next, field, &merged).await?;
                 if field == Field::Labels && !next.check_expiry(&before.labels, may_delete, self.broker.now_ms())? {
-                    return Ok(None);
+                    return Ok(Some(None));
                 }
             }
             self.check_locales(&before.message_transforms, &next.topic.message_transforms)?;
@@ -334,18 +333,15 @@ impl Resources {
                 self.encryption.accept(&next.topic, &mut next.key_history)?;
             }
 
-            match self.catalog.change(written(&next, Expect::Version(version))?).await {
-                Ok(_) => {
-                    if paths.iter().any(|path| path.field == Field::Retention) {
-                        self.align_subscriptions_of(&next.topic).await?;
-                    }
-                    return self.topic_view(next).await.map(Some);
-                }
-                Err(EngineError::Conflict(_) | EngineError::Gone) => {}
-                Err(error) => return Err(error.into()),
+            if !was_written(self.catalog.change(written(&next, Expect::Version(version))?).await)? {
+                return Ok(None);
             }
-            retries.spend().await?;
-        }
+            if paths.iter().any(|path| path.field == Field::Retention) {
+                self.align_subscriptions_of(&next.topic).await?;
+            }
+            Ok(Some(Some(self.topic_view(next).await?)))
+        })
+        .await
     }
 
     /// Writes a topic's record again as it is, so that other nodes read it, and what it names, before they take its next
@@ -355,10 +351,7 @@ impl Resources {
             Err(ConnectorError::NotFound(_)) => return Ok(()),
             found => found?,
         };
-        match self.catalog.change(written(&topic, Expect::Version(version))?).await {
-            Ok(_) | Err(EngineError::Gone | EngineError::Conflict(_)) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        was_written(self.catalog.change(written(&topic, Expect::Version(version))?).await).map(drop)
     }
 
     /// Stores the history unless the topic has changed since `entry` was read. Either way, the caller must look the topic up again.
@@ -374,42 +367,34 @@ impl Resources {
         if version != entry.version {
             return Ok(());
         }
-        match self.catalog.change(written(&StoredTopic { key_history, ..stored }, Expect::Version(version))?).await {
-            Ok(_) | Err(EngineError::Gone | EngineError::Conflict(_)) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        was_written(self.catalog.change(written(&StoredTopic { key_history, ..stored }, Expect::Version(version))?).await)
+            .map(drop)
     }
 
     /// Lets a topic accept messages if this command has marked it as incomplete.
     pub(crate) async fn complete_topic(&self, name: &TopicName, command: &str) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (mut stored, version) = self.read_stored_topic(name).await?;
             if stored.topic.labels.remove(INCOMPLETE_LABEL).is_none_or(|marked_by| marked_by != command) {
-                return Ok(());
+                return Ok(Some(()));
             }
 
             // Subscriptions that survived a restored topic are subject to its retention again.
             self.align_subscriptions_of(&stored.topic).await?;
-            match self.catalog.change(written(&stored, Expect::Version(version))?).await {
-                Err(EngineError::Conflict(_) | EngineError::Gone) => retries.spend().await?,
-                changed => return Ok(changed.map(drop)?),
-            }
-        }
+            Ok(was_written(self.catalog.change(written(&stored, Expect::Version(version))?).await)?.then_some(()))
+        })
+        .await
     }
 
     /// Deletes a topic. Its subscriptions live on with the messages they have and nothing new.
     pub async fn delete_topic(&self, name: &TopicName) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (topic, version) = self.read_topic(name).await?;
             let effect = Effect::CloseTopic(topic_ref(name, topic.incarnation));
             let delete = self.delete_record(Kind::Topic, name.as_str(), version, effect);
-            if self.undoably(Action::DeleteTopic, name.as_str(), delete).await? {
-                return Ok(());
-            }
-            retries.spend().await?;
-        }
+            Ok(self.undoably(Action::DeleteTopic, name.as_str(), delete).await?.then_some(()))
+        })
+        .await
     }
 
     /// Deletes a record with its effect, or without it when the broker does not know what it is about, so that a record can

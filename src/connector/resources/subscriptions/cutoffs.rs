@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::{Stored, intents::IntentStep};
 use crate::{
     broker::{Custody, Cutoff, Effect, Reach},
-    connector::{ConnectorError, SubscriptionEntry, catalog::queue_ref, resources::Resources, retry_budget::RetryBudget},
+    connector::{ConnectorError, SubscriptionEntry, catalog::queue_ref, resources::Resources, retry_budget::update_record},
     model::{EncodedMessage, SubscriptionName},
 };
 
@@ -64,8 +64,7 @@ impl Resources {
         name: &SubscriptionName,
         is_in_turn: impl Fn(u64) -> bool,
     ) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        'search: loop {
+        update_record(|| async {
             let (mut stored, version) = self.read_stored(name).await?;
             let topic_retention_ms = self.topic_retention_ms(&stored.subscription).await?;
             stored.follow_topic(topic_retention_ms);
@@ -86,13 +85,13 @@ impl Resources {
                 // An update, a seek or the delivery of a message that held back its key can have made others due later.
                 let intent = self.effective_intent(&queue, stored.replay_history.intent).await?;
                 if intent.is_some() || self.read_stored(name).await?.1 != version {
-                    retries.spend().await?;
-                    continue 'search;
+                    return Ok(None);
                 }
                 self.broker.discard(&queue, expired).await?;
             }
-            return Ok(());
-        }
+            Ok(Some(()))
+        })
+        .await
     }
 
     /// Reads the messages that were published since the last survey, and records the bounds of their due times. After a

@@ -6,7 +6,7 @@
 
 use futures::future::try_join_all;
 
-use super::{Stored, config, intents::IntentStep, update, was_written};
+use super::{Stored, config, intents::IntentStep, update};
 use crate::{
     broker::{Effect, EngineError, Listing},
     connector::{
@@ -15,7 +15,7 @@ use crate::{
             Resources,
             catalog::{queue_ref, topic_ref},
         },
-        retry_budget::RetryBudget,
+        retry_budget::{update_record, was_written},
     },
     model::{SubscriptionName, Topic},
     rules::{
@@ -78,16 +78,13 @@ impl Resources {
         holds: &[Hold],
         now_ms: u64,
     ) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (mut next, version) = self.read_stored(name).await?;
             let retention_ms = next.retention_ms();
             let is_changed = next.delay_history.holds.add(holds, now_ms, retention_ms);
-            if !is_changed || self.write_with(&next, version, Effect::None).await? {
-                return Ok(());
-            }
-            retries.spend().await?;
-        }
+            Ok((!is_changed || self.write_with(&next, version, Effect::None).await?).then_some(()))
+        })
+        .await
     }
 
     /// Brings the record and the queue's retention up to date with the time, the topic, and changes by earlier releases. Returns
@@ -104,15 +101,10 @@ impl Resources {
         name: &SubscriptionName,
         step: IntentStep,
     ) -> Result<Stored, ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (mut stored, version) = self.read_stored(name).await?;
             if !stored.is_delayed() {
-                if self.align_period(&mut stored, version).await? {
-                    return Ok(stored);
-                }
-                retries.spend().await?;
-                continue;
+                return Ok(self.align_period(&mut stored, version).await?.then_some(stored));
             }
 
             let mut next = stored.clone();
@@ -133,10 +125,11 @@ impl Resources {
             // A seek is how operators free space, so it must not fail for lack of that.
             if matches!((&written, step), (Err(ConnectorError::Full(_)), IntentStep::Begin(_))) || written? {
                 self.expire_if_shortened(&stored, &next);
-                return Ok(next);
+                return Ok(Some(next));
             }
-            retries.spend().await?;
-        }
+            Ok(None)
+        })
+        .await
     }
 
     /// Updates a copy of the record. Returns whether the queue must be configured by it.

@@ -1,7 +1,7 @@
 //! Changes to a subscription's labels for delayed delivery, pause and limits.
 
 use crate::{
-    connector::{ConnectorError, resources::Resources, retry_budget::RetryBudget},
+    connector::{ConnectorError, resources::Resources, retry_budget::update_record},
     model::{
         SubscriptionName,
         labels::{Holder, PAUSED_LABEL, features_of},
@@ -23,8 +23,7 @@ impl Resources {
 
     /// Pauses or resumes a subscription, and keeps its other labels even if they change at the same time.
     pub(crate) async fn set_paused(&self, name: &SubscriptionName, is_paused: bool) -> Result<(), ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async {
             let (mut next, version) = self.read_stored(name).await?;
             let mut labels = next.subscription.labels.clone();
             if is_paused {
@@ -34,10 +33,8 @@ impl Resources {
             }
             self.check_controls(&next.subscription.labels, &labels)?;
             next.subscription.labels = self.options.labels(&labels)?;
-            if self.write(&mut next, version).await? {
-                return Ok(());
-            }
-            retries.spend().await?;
-        }
+            Ok(self.write(&mut next, version).await?.then_some(()))
+        })
+        .await
     }
 }

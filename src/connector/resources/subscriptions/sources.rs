@@ -5,7 +5,7 @@
 
 use super::{Stored, delay::ENGINE_RETENTION_MS};
 use crate::{
-    connector::{ConnectorError, catalog::topic_ref, resources::Resources, retry_budget::RetryBudget},
+    connector::{ConnectorError, catalog::topic_ref, resources::Resources, retry_budget::update_record},
     model::{
         Subscription, SubscriptionName, labels::BACKLOG_LABEL, limits::MAX_RETENTION_SECONDS, migration::digest,
         recipients::Sources,
@@ -58,16 +58,15 @@ impl Resources {
         name: &SubscriptionName,
         sources: Sources,
     ) -> Result<Move, ConnectorError> {
-        let mut retries = RetryBudget::default();
-        loop {
+        let interim = update_record(|| async {
             let (mut next, version) = self.read_stored(name).await?;
             let interim = next.sources.clone().union(&sources);
             let is_changed = std::mem::replace(&mut next.sources, interim.clone()) != interim;
-            if !is_changed || self.write(&mut next, version).await? {
-                return Ok(Move { interim, sources });
-            }
-            retries.spend().await?;
-        }
+            let is_stored = !is_changed || self.write(&mut next, version).await?;
+            Ok(is_stored.then_some(interim))
+        })
+        .await?;
+        Ok(Move { interim, sources })
     }
 
     /// Call after that seek has succeeded. If another change intervenes, the former sources stay until the next seek.
