@@ -3,10 +3,10 @@
 pub(crate) mod batcher;
 pub(crate) mod bits;
 pub(crate) mod clock;
+pub(crate) mod cooldown;
 pub(crate) mod declarations;
 pub(crate) mod durability;
 pub(crate) mod fair_share;
-pub(crate) mod grace;
 pub(crate) mod matches;
 pub(crate) mod merging;
 pub(crate) mod older_nodes;

@@ -356,7 +356,7 @@ pub fn lease_request(queue: &QueueRef, session: &Arc<Session>, max_messages: usi
         one_per_key: false,
         max_per_key: None,
         key_windows: KeyWindows::Never,
-        grace: Arc::default(),
+        cooldown: Arc::default(),
     }
 }
 

@@ -51,7 +51,7 @@ use self::{
 };
 use crate::broker::{
     Demand, KeyWindows, LeaseToken, QueueConfig, QueueStats,
-    common::{fair_share::FairShare, grace::Grace},
+    common::{cooldown::Cooldown, fair_share::FairShare},
 };
 pub(crate) use crate::broker::{SeqSet, common::bits};
 pub use deferring::{Deferred, StoredDeferred};
@@ -197,7 +197,7 @@ pub struct Budget<'a> {
     pub one_per_key: bool,
     pub max_per_key: usize,
     pub key_windows: KeyWindows,
-    pub grace: &'a Grace,
+    pub grace: &'a Cooldown,
     /// The lowest number that the lease may get.
     pub min_lease: u64,
 }
@@ -219,7 +219,7 @@ impl<'a> Budget<'a> {
             one_per_key: request.one_per_key,
             max_per_key: request.key_limit().unwrap_or(usize::MAX),
             key_windows: request.key_windows,
-            grace: &request.grace,
+            grace: &request.cooldown,
             min_lease: 0,
         }
     }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 /// A larger correction means that the store's clock was set, or that this machine was suspended.
 const JUMP_MS: i64 = 60_000;
 /// The time that an operator has to correct a forward jump before cleanup follows it.
-const JUMP_GRACE: Duration = Duration::from_secs(3600);
+const JUMP_CORRECTION_TIME: Duration = Duration::from_secs(3600);
 
 pub(crate) struct StoreClock {
     origin: Instant,
@@ -41,7 +41,7 @@ impl StoreClock {
     /// The time by which cleanup may delete: the present, less a recent forward jump.
     pub(crate) fn cleanup_ms(&self) -> u64 {
         let jump = self.jump.lock();
-        self.now_ms().saturating_sub(if jump.1.elapsed() < JUMP_GRACE { jump.0.cast_unsigned() } else { 0 })
+        self.now_ms().saturating_sub(if jump.1.elapsed() < JUMP_CORRECTION_TIME { jump.0.cast_unsigned() } else { 0 })
     }
 
     /// The store read `store_ms` between `sent` and now. The estimate moves only as far as that requires, so a slow response
@@ -54,7 +54,7 @@ impl StoreClock {
         let after = before.min(latest).max(earliest);
         self.origin_ms.store(after, Relaxed);
         if self.has_reading.swap(true, Relaxed) && (after - before).abs() > JUMP_MS {
-            let recent = jump.1 > self.origin && jump.1.elapsed() < JUMP_GRACE;
+            let recent = jump.1 > self.origin && jump.1.elapsed() < JUMP_CORRECTION_TIME;
             if !recent && after > before {
                 let seconds = (after - before) / 1000;
                 tracing::warn!(seconds, "the broker's clock jumped ahead; cleanup ignores the jump for an hour");

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{records::QueueRef, session::Session};
 use crate::{
-    broker::common::{fair_share::FairShare, grace::Grace},
+    broker::common::{cooldown::Cooldown, fair_share::FairShare},
     model::EncodedMessage,
 };
 
@@ -44,7 +44,7 @@ pub(crate) struct Demand {
     pub max_per_key: Option<usize>,
     pub key_windows: KeyWindows,
     /// Tells which redeliveries this consumer should leave to others for now.
-    pub grace: Arc<Grace>,
+    pub cooldown: Arc<Cooldown>,
 }
 
 impl Demand {

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     broker::{
         AckOrder, Demand, EngineError, KeyWindows, LeaseMode, Session,
-        common::grace::{self, Grace},
+        common::cooldown::{self, Cooldown},
         engine::room::{Fetched, Room},
         next_node_session_id, next_session_id,
     },
@@ -86,7 +86,7 @@ pub(crate) struct Consumer {
     /// See [`Demand::shared_window`].
     pub shared_window: Option<u64>,
     /// Has an effect only if the owner records its deliveries.
-    pub grace: Arc<Grace>,
+    pub grace: Arc<Cooldown>,
     /// The messages of the last lease that were not due.
     pub(super) deferred: usize,
     /// The last lease was for several messages, and got all that the memory allowed.
@@ -248,7 +248,7 @@ impl Consumer {
                 return;
             }
             Outcome::WaitForGrace => {
-                self.wait = Wait::Until(Instant::now() + grace::RETRY_INTERVAL);
+                self.wait = Wait::Until(Instant::now() + cooldown::RETRY_INTERVAL);
                 self.pass_turn();
             }
             Outcome::Deliver { ends_grace: true } | Outcome::WaitForMessages { ends_grace: true } => self.grace.reset(),
@@ -286,7 +286,7 @@ impl Consumer {
             one_per_key: self.is_ordered && self.recipient == Recipient::Endpoint,
             max_per_key: controls.max_outstanding_per_key.filter(|_| role.delivers()),
             key_windows,
-            grace: self.grace.clone(),
+            cooldown: self.grace.clone(),
         }
     }
 

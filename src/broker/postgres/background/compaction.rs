@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tracing::Instrument;
 
 use self::plan::{Exclusion, Needs, Piece, Plan, Surveyed};
-use super::{duty::Duty, maintenance::EXPIRY_GRACE_MS};
+use super::{duty::Duty, maintenance::EXPIRY_LAG_MS};
 use crate::{
     broker::{
         EngineError, QueueRef,
@@ -158,13 +158,13 @@ impl<'n> Pass<'n> {
         let ticket = rand::random::<i64>();
         let cleanup_ms = node.clock.cleanup_ms(&connection).await?;
         // The database's clock has jumped, and reading a queue would expire its messages by the new time.
-        if cleanup_ms + EXPIRY_GRACE_MS < node.clock.now_ms() {
+        if cleanup_ms + EXPIRY_LAG_MS < node.clock.now_ms() {
             return Ok(None);
         }
 
         connection.call(sql::ExpireTicket { topic, timeout_ms: TICKET_TIMEOUT.as_millis() as u64 }).run().await?;
 
-        let at_ms = cleanup_ms.saturating_sub(EXPIRY_GRACE_MS);
+        let at_ms = cleanup_ms.saturating_sub(EXPIRY_LAG_MS);
         let Some(row) = connection.call(sql::BeginCompaction { topic, ticket, at_ms }).optional().await? else { return Ok(None) };
         Ok(Some(Self { node, topic, ticket, low: row.low, high: row.high }))
     }

@@ -30,7 +30,7 @@ const TRIM_TOPICS: usize = 50;
 /// Keys for duplicate detection that are deleted per transaction.
 const EXPIRED_KEYS: i64 = 50_000;
 /// Expired messages are deleted this much later, so that no node still considers them live.
-pub const EXPIRY_GRACE_MS: u64 = 60_000;
+pub const EXPIRY_LAG_MS: u64 = 60_000;
 /// How often idle streams are recorded as use. A subscription's shortest time to live is a day.
 const STREAM_REPORT_MS: u64 = 600_000;
 
@@ -89,7 +89,7 @@ struct Round {
 /// A round for the topics that store at least `min_bytes`.
 async fn trim(node: &Node, min_bytes: i64) -> Result<Round, EngineError> {
     let connection = node.database.get_for(Purpose::Cleanup).await?;
-    let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_GRACE_MS);
+    let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_LAG_MS);
     let topics = connection.call(sql::Trimmable { at_ms, min_bytes }).one().await?;
     // Compaction shares the connection, and gets it between batches.
     drop(connection);

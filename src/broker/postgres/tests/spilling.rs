@@ -180,7 +180,7 @@ async fn spilled_and_returned_messages_expire_by_their_publish_times() {
     assert_eq!(rig.broker.stats(&queue).await.unwrap().oldest_unacked_ms, Some(START_MS));
     maintenance::round(&rig.broker.nodes[0].node).await.unwrap();
     assert_eq!(rig.pull(&queue, 1).await.iter().map(number).collect::<Vec<_>>(), [51]);
-    rig.pass(300_000 + maintenance::EXPIRY_GRACE_MS + 100);
+    rig.pass(300_000 + maintenance::EXPIRY_LAG_MS + 100);
     maintenance::round(&rig.broker.nodes[0].node).await.unwrap();
     let stats = rig.broker.stats(&queue).await.unwrap();
     assert_eq!((stats.undelivered_messages, stats.backlog_bytes), (300, 300 * 44 + 2));

@@ -32,7 +32,7 @@ async fn a_chunk_is_kept_exactly_as_long_as_something_needs_it() {
     rig.publish(&["held by the topic"]).await;
     rig.consume(&active).await;
     assert_stored(&rig, &server, 3).await;
-    rig.pass(600_001 + maintenance::EXPIRY_GRACE_MS);
+    rig.pass(600_001 + maintenance::EXPIRY_LAG_MS);
     assert_stored(&rig, &server, 2).await;
     remove(&rig, Kind::Snapshot, "snapshot9", Effect::DropSnapshot { snapshot: 9, topic: rig.topic.clone() }).await;
     assert_stored(&rig, &server, 1).await;
@@ -243,7 +243,7 @@ async fn an_idle_node_deletes_expired_messages() {
     let idle = rig.peer(&server.url()).await;
     let stored = || idle.broker.node.usage.stored_bytes.load(Relaxed);
     assert!(stored() > 0);
-    rig.pass(600_001 + maintenance::EXPIRY_GRACE_MS);
+    rig.pass(600_001 + maintenance::EXPIRY_LAG_MS);
     eventually("the message is deleted", async || stored() == 0).await;
 }
 
@@ -347,7 +347,7 @@ async fn keys_are_deleted_after_their_window_or_past_the_limit() {
     for keys in [0..10, 10..20, 20..25] {
         rig.publish_once(&keys.map(|key| ("m", Some(key))).collect::<Vec<_>>(), 600_000, 15).await;
     }
-    for (ms, rows) in [(0, "15|2"), (600_000 + maintenance::EXPIRY_GRACE_MS, "0|0")] {
+    for (ms, rows) in [(0, "15|2"), (600_000 + maintenance::EXPIRY_LAG_MS, "0|0")] {
         rig.pass(ms);
         eventually("the keys are deleted", async || {
             rig.trim().await;

@@ -317,13 +317,13 @@ async fn a_message_in_its_grace_period_is_skipped_and_offered_to_another_stream(
         rig.publish_keyed(&[("a", "key"), ("b", "key")]).await;
         let leased = receive(&rig, &queue, &session, 10).await;
         let demand = stream_demand(&queue, &session, 10);
-        demand.grace.record_delivery(&leased);
+        demand.cooldown.record_delivery(&leased);
         assert!(rig.broker.leased(demand.clone()).await.unwrap().is_empty());
         let other = stream(&rig, &queue, 10).await;
         rig.modify(&queue, &leased, 0).await;
         // The grace period begins with this request, before it is sent.
         assert!(rig.broker.leased(demand.clone()).await.unwrap().is_empty());
-        assert!(demand.grace.take_deferred());
+        assert!(demand.cooldown.take_deferred());
         tokio::time::timeout(SOON, other.woken()).await.unwrap();
         assert_eq!(rig.lease_as_stream(&queue, &other, 10).await.iter().map(text).collect::<Vec<_>>(), ["a", "b"]);
     }

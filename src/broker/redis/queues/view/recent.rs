@@ -50,7 +50,7 @@ impl QueueView {
     pub fn in_grace(&self, demand: &Demand) -> Vec<(u32, u64)> {
         let mut view = self.view.lock();
         let Some(mut returned) = view.returned.remove(&demand.session.id) else { return Vec::new() };
-        returned.retain(|(attempt, sequence)| demand.grace.defers(*attempt, *sequence));
+        returned.retain(|(attempt, sequence)| demand.cooldown.defers(*attempt, *sequence));
         if !returned.is_empty() {
             view.returned.insert(demand.session.id, returned.clone());
         }

@@ -2,7 +2,7 @@
 //!
 //! A client that shuts down nacks its messages and then closes its stream. A message redelivered into that stream would be
 //! stuck until its ack deadline and would lose an attempt. The nack may arrive at another node, so a stream remembers what it
-//! delivered, and a message's grace period begins when it is next offered to that stream.
+//! delivered, and a message's cooldown begins when it is next offered to that stream.
 //!
 //! The queue state machine asks before it leases, which costs no write. What an engine leases nevertheless is withheld afterwards
 //! and released.
@@ -18,32 +18,32 @@ use tokio::time::Instant;
 use crate::{broker::Leased, model::EncodedMessage};
 
 /// Long enough for a client to close its stream after the response to its nack.
-const GRACE: Duration = Duration::from_millis(100);
+const COOLDOWN: Duration = Duration::from_millis(100);
 /// How long a stream that found only its own messages waits before it looks again.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
-/// A message that the stream has not leased again this long after its grace period went to another consumer.
+/// A message that the stream has not leased again this long after its cooldown went to another consumer.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
-/// A stream remembers between one and two times this many runs of deliveries. Older deliveries get no grace period.
+/// A stream remembers between one and two times this many runs of deliveries. Older deliveries get no cooldown.
 const MAX_RUNS: usize = 1024;
 
 /// Runs of consecutive sequences: the last sequence, by attempt and first sequence.
 type Runs = BTreeMap<(u32, u64), u64>;
 
-/// A session that records no deliveries has no grace periods.
+/// A session that records no deliveries has no cooldowns.
 #[derive(Debug, Default)]
-pub struct Grace(Mutex<State>);
+pub struct Cooldown(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     recent: Runs,
     older: Runs,
-    /// When each grace period ends, by attempt and sequence.
+    /// When each cooldown ends, by attempt and sequence.
     ends: HashMap<(u32, u64), Instant>,
     /// A message was left to other consumers since this was last reset.
     deferred: bool,
 }
 
-impl Grace {
+impl Cooldown {
     pub fn record_delivery(&self, delivered: &[Leased]) {
         let state = &mut *self.0.lock();
         for run in delivered.chunk_by(|a, b| a.token.attempt == b.token.attempt && a.token.sequence + 1 == b.token.sequence) {
@@ -101,7 +101,7 @@ impl State {
         let contains =
             |runs: &Runs| runs.range((previous, 0)..=(previous, sequence)).next_back().is_some_and(|(_, last)| sequence <= *last);
         let defers = (contains(&self.recent) || contains(&self.older))
-            && now < *self.ends.entry((attempt, sequence)).or_insert(now + GRACE);
+            && now < *self.ends.entry((attempt, sequence)).or_insert(now + COOLDOWN);
         self.deferred |= defers;
         defers
     }
@@ -118,19 +118,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_own_redeliveries_and_their_keys_are_withheld_until_the_grace_period_ends() {
-        let grace = Grace::default();
-        grace.record_delivery(&[leased(1, 1, "a"), leased(2, 1, "")]);
+    async fn only_own_redeliveries_and_their_keys_are_withheld_until_the_cooldown_ends() {
+        let cooldown = Cooldown::default();
+        cooldown.record_delivery(&[leased(1, 1, "a"), leased(2, 1, "")]);
         // Another consumer held the third.
         let batch = [leased(1, 2, "a"), leased(2, 2, ""), leased(3, 2, "b"), leased(4, 1, "a"), leased(5, 1, "")];
         let withheld = |ordered| {
-            let marks = grace.withhold(&batch, ordered).unwrap_or_default();
+            let marks = cooldown.withhold(&batch, ordered).unwrap_or_default();
             (1..).zip(marks).filter_map(|(sequence, withheld)| withheld.then_some(sequence)).collect::<Vec<u64>>()
         };
         assert_eq!(withheld(false), [1, 2]);
-        tokio::time::advance(GRACE / 2).await;
+        tokio::time::advance(COOLDOWN / 2).await;
         assert_eq!(withheld(true), [1, 2, 4]);
-        tokio::time::advance(GRACE / 2).await;
+        tokio::time::advance(COOLDOWN / 2).await;
         assert!(withheld(true).is_empty());
     }
 }
