@@ -36,7 +36,9 @@ use parking_lot::Mutex;
 
 use self::{
     catalog::{Catalog, SubscriptionEntry, TopicEntry},
+    checkpoints::Checkpoints,
     expiry_requests::ExpiryRequests,
+    export_status::ExportStatuses,
     policies::CustomRoles,
     subscriptions::export::Destinations,
 };
@@ -66,6 +68,8 @@ pub(crate) struct Resources {
     pub(super) keyring: Arc<Keyring>,
     pub(super) encryption: Arc<Encryption>,
     pub(super) catalog: Arc<Catalog>,
+    pub checkpoints: Checkpoints,
+    pub export_statuses: ExportStatuses,
     transforms: Arc<Transforms>,
     treats_functions_as_stored: AtomicBool,
     observer: Arc<Observer>,
@@ -85,8 +89,11 @@ impl Resources {
         transforms: Arc<Transforms>,
         observer: Arc<Observer>,
     ) -> Self {
+        let catalog = Arc::new(Catalog::new(broker.clone()));
         Self {
-            catalog: Arc::new(Catalog::new(broker.clone())),
+            checkpoints: Checkpoints::new(broker.clone()),
+            export_statuses: ExportStatuses::new(broker.clone(), catalog.clone(), parts.destinations.is_some()),
+            catalog,
             broker,
             options,
             pools: parts.pools,

@@ -59,14 +59,14 @@ async fn run(admin: &Admin, caller: &Authorized, step: Step, messages: &[Encoded
 
     Ok(match step {
         Step::Inspect(resource) => json!(inspect(admin, caller, &resource).await?),
-        Step::Checkpoint { run } => json!(resources.checkpoint(run).await?.map(|(checkpoint, _)| checkpoint)),
+        Step::Checkpoint { run } => json!(resources.checkpoints.read(run).await?.map(|(checkpoint, _)| checkpoint)),
         Step::Survivors(topics) => json!(node::survivors(&caller.connector, topics.into_iter().collect()).await?),
         Step::Check(needs) => json!(exceeded_limits(admin, &caller.connector, &caller.access, needs).await?),
-        Step::Claim { run, targets, planned } => json!(resources.claim_restore(run, targets, planned).await?),
+        Step::Claim { run, targets, planned } => json!(resources.checkpoints.claim(run, targets, planned).await?),
         Step::Create { resource, policy, former } => json!(create(admin, caller, resource, policy, former).await?),
         Step::Complete(topic) => resources.complete_topic(&topic, BY_RESTORE).await.map(|()| Value::Null)?,
         Step::Store { claim, recipients } => json!(store(caller, claim, &recipients, messages).await?),
-        Step::Finish(claim) => resources.finish_restore(claim).await.map(|()| Value::Null)?,
+        Step::Finish(claim) => resources.checkpoints.finish(claim).await.map(|()| Value::Null)?,
     })
 }
 

@@ -96,7 +96,7 @@ impl Delivery {
         if !is_purge && entry.timetable.is_none() {
             Box::pin(self.resources.align_retention(name)).await?;
         }
-        self.resources.restart_restores_of(subscription.incarnation).await?;
+        self.resources.checkpoints.restart_for(subscription.incarnation).await?;
 
         let has_addressed = addressed::is_marked(self.broker.as_ref(), &subscription.topic).await?;
         if let (SeekTarget::Snapshot(snapshot), Some(sources), true) = (target, sources, has_addressed) {

@@ -44,7 +44,7 @@ impl Export {
     pub async fn of(diagnostics: &Diagnostics, name: &SubscriptionName) -> Result<Option<Self>, ConnectorError> {
         let (stored, _) = diagnostics.resources.read_stored(name).await?;
         let Some((_, destination)) = stored.export.destination() else { return Ok(None) };
-        let status = diagnostics.resources.export_status(&stored.subscription).await?;
+        let status = diagnostics.resources.export_statuses.read(&stored.subscription).await?;
 
         let fault = status.fault.map(|fault| Fault {
             kind: fault.kind,

@@ -72,7 +72,7 @@ pub(super) async fn run(expiry: Weak<Expiry>) {
             if !expiry.membership.stranding.has_recent_step() || expiry.options.emulator {
                 report(expiry.remove_idle_subscriptions().await);
             }
-            report(expiry.resources.remove_abandoned_checkpoints().await);
+            report(expiry.resources.checkpoints.remove_abandoned().await);
             report(expiry.resources.remove_orphaned_policies().await);
             report(addressed::remove_unused(expiry.broker.as_ref()).await);
         }

@@ -1,12 +1,14 @@
 //! How far each unfinished partial restore has come. The version of its record is a fencing token.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 
-use super::Resources;
 use crate::{
-    broker::Kind,
+    broker::{Engine, Kind},
     connector::{
         ConnectorError,
         cluster::records::{self, RESTORES},
@@ -59,16 +61,26 @@ fn superseded() -> ConnectorError {
     )
 }
 
-impl Resources {
-    pub(crate) async fn checkpoint(&self, run: u64) -> Result<Option<(Checkpoint, u64)>, ConnectorError> {
+/// The checkpoints of all restores.
+pub(crate) struct Checkpoints {
+    broker: Arc<dyn Engine>,
+}
+
+impl Checkpoints {
+    pub(super) fn new(broker: Arc<dyn Engine>) -> Self {
+        Self { broker }
+    }
+
+    /// Returns a checkpoint and its version.
+    pub(crate) async fn read(&self, run: u64) -> Result<Option<(Checkpoint, u64)>, ConnectorError> {
         let found = self.broker.get(Kind::System, &record_name(run)).await?;
         found.map(|found| Ok((record::decode(&found)?, found.version))).transpose()
     }
 
     /// Takes over a restore. Each subscription of `planned` continues where an earlier run has stopped.
-    pub(crate) async fn claim_restore(&self, run: u64, targets: u64, planned: Progress) -> Result<Claim, ConnectorError> {
+    pub(crate) async fn claim(&self, run: u64, targets: u64, planned: Progress) -> Result<Claim, ConnectorError> {
         update_record(|| async {
-            let (found, version) = self.checkpoint(run).await?.unwrap_or((Checkpoint::default(), records::ABSENT));
+            let (found, version) = self.read(run).await?.unwrap_or((Checkpoint::default(), records::ABSENT));
             let messages = if found.targets == targets { found.messages } else { 0 };
             let mut progress = planned.clone();
             for (incarnation, count) in &mut progress.restored {
@@ -76,37 +88,37 @@ impl Resources {
             }
 
             let checkpoint = Checkpoint { targets, messages, updated_ms: 0, progress };
-            self.save_checkpoint(Claim { run, version, checkpoint }).await
+            self.save(Claim { run, version, checkpoint }).await
         })
         .await
     }
 
-    pub(crate) async fn check_claim(&self, claim: &Claim) -> Result<(), ConnectorError> {
-        self.checkpoint(claim.run).await?.filter(|(_, version)| *version == claim.version).map(drop).ok_or_else(superseded)
+    pub(crate) async fn check(&self, claim: &Claim) -> Result<(), ConnectorError> {
+        self.read(claim.run).await?.filter(|(_, version)| *version == claim.version).map(drop).ok_or_else(superseded)
     }
 
     /// `added` has the number of new messages by subscription.
-    pub(crate) async fn advance_restore(&self, mut claim: Claim, added: Vec<(u64, u64)>) -> Result<Claim, ConnectorError> {
+    pub(crate) async fn advance(&self, mut claim: Claim, added: Vec<(u64, u64)>) -> Result<Claim, ConnectorError> {
         for (incarnation, messages) in added {
             let restored = claim.checkpoint.progress.restored.entry(incarnation).or_default();
             *restored = restored.saturating_add(messages);
             claim.checkpoint.messages = claim.checkpoint.messages.saturating_add(messages);
         }
-        self.save_checkpoint(claim).await?.ok_or_else(superseded)
+        self.save(claim).await?.ok_or_else(superseded)
     }
 
     /// Call before a seek, which can remove restored messages. A restore that is running fails, and its next run gives the
     /// subscription all its messages again.
-    pub(in crate::connector) async fn restart_restores_of(&self, subscription: u64) -> Result<(), ConnectorError> {
+    pub(in crate::connector) async fn restart_for(&self, subscription: u64) -> Result<(), ConnectorError> {
         for found in records::list(self.broker.as_ref(), RESTORES).await? {
             let Ok(run) = u64::from_str_radix(&found.name[RESTORES.len()..], 16) else { continue };
 
             update_record(|| async {
-                let Some((mut checkpoint, version)) = self.checkpoint(run).await? else { return Ok(Some(())) };
+                let Some((mut checkpoint, version)) = self.read(run).await? else { return Ok(Some(())) };
                 let Some(restored) = checkpoint.progress.restored.get_mut(&subscription) else { return Ok(Some(())) };
                 *restored = 0;
                 checkpoint.messages = 0;
-                Ok(self.save_checkpoint(Claim { run, version, checkpoint }).await?.map(drop))
+                Ok(self.save(Claim { run, version, checkpoint }).await?.map(drop))
             })
             .await?;
         }
@@ -114,7 +126,7 @@ impl Resources {
     }
 
     /// `None` if another change came first.
-    async fn save_checkpoint(&self, mut claim: Claim) -> Result<Option<Claim>, ConnectorError> {
+    async fn save(&self, mut claim: Claim) -> Result<Option<Claim>, ConnectorError> {
         claim.checkpoint.updated_ms = self.broker.now_ms();
         let body = record::encode(&claim.checkpoint)?;
 
@@ -122,11 +134,11 @@ impl Resources {
         Ok(unless_conflict(written)?.map(|version| Claim { version, ..claim }))
     }
 
-    pub(crate) async fn finish_restore(&self, claim: Claim) -> Result<(), ConnectorError> {
+    pub(crate) async fn finish(&self, claim: Claim) -> Result<(), ConnectorError> {
         unless_conflict(self.broker.change(records::change(&record_name(claim.run), claim.version, None)).await).map(drop)
     }
 
-    pub(in crate::connector) async fn remove_abandoned_checkpoints(&self) -> Result<(), ConnectorError> {
+    pub(in crate::connector) async fn remove_abandoned(&self) -> Result<(), ConnectorError> {
         for found in records::list(self.broker.as_ref(), RESTORES).await? {
             if record::decode::<Checkpoint>(&found)?.updated_ms + LIFETIME_MS < self.broker.cleanup_ms().await? {
                 records::delete(self.broker.as_ref(), &found.name, found.version).await;

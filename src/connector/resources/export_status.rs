@@ -1,11 +1,13 @@
 //! What the worker of an export subscription reports to the other nodes. The record is written only when something fails or
 //! recovers.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
-use super::Resources;
+use super::catalog::Catalog;
 use crate::{
-    broker::Kind,
+    broker::{Engine, Kind},
     connector::{
         ConnectorError,
         cluster::{liveness, records},
@@ -23,7 +25,7 @@ pub(crate) struct Status {
     pub fault: Option<Fault>,
     /// When a message last failed, and why. The reason may quote the message.
     pub failure: Option<(u64, String)>,
-    /// The ID of that message. Release 0.3.0 does not record it.
+    /// The ID of that message. An older record can lack it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub failed_message_id: String,
     /// The export was created without contacting its new database, so its worker must first find that database durable.
@@ -35,9 +37,21 @@ fn record_name(incarnation: u64) -> String {
     format!("{}{incarnation:016x}", records::EXPORT_STATUS)
 }
 
-impl Resources {
-    pub(crate) async fn export_status(&self, subscription: &Subscription) -> Result<Status, ConnectorError> {
-        if self.destinations.is_none() && !liveness::is_any_exporting(self.broker.as_ref()).await? {
+/// The statuses of all exports.
+pub(crate) struct ExportStatuses {
+    broker: Arc<dyn Engine>,
+    catalog: Arc<Catalog>,
+    /// Whether this node can run exports.
+    has_destinations: bool,
+}
+
+impl ExportStatuses {
+    pub(super) fn new(broker: Arc<dyn Engine>, catalog: Arc<Catalog>, has_destinations: bool) -> Self {
+        Self { broker, catalog, has_destinations }
+    }
+
+    pub(crate) async fn read(&self, subscription: &Subscription) -> Result<Status, ConnectorError> {
+        if !self.has_destinations && !liveness::is_any_exporting(self.broker.as_ref()).await? {
             return Ok(Status {
                 fault: Some(FaultKind::Unmapped.because("no running node has EXPORTS_FILE")),
                 ..Status::default()
@@ -48,7 +62,7 @@ impl Resources {
     }
 
     /// The default status deletes the record.
-    pub(crate) async fn set_export_status(&self, incarnation: u64, status: &Status) -> Result<(), ConnectorError> {
+    pub(crate) async fn write(&self, incarnation: u64, status: &Status) -> Result<(), ConnectorError> {
         let (broker, name) = (self.broker.as_ref(), record_name(incarnation));
         let version = self.catalog.version(Kind::System, &name).await?;
         if *status != Status::default() || version.is_some() {

@@ -110,7 +110,7 @@ impl Resources {
         self.check_dead_letter_topic(None, &stored.subscription).await?;
         let status = self.check_destination(&stored).await?;
         if status != Status::default() {
-            self.set_export_status(stored.subscription.incarnation, &status).await?;
+            self.export_statuses.write(stored.subscription.incarnation, &status).await?;
         }
         let change = Change::new(
             Kind::Subscription,
@@ -219,7 +219,7 @@ impl Resources {
         let Stored { subscription, export, exact_durations, written_filter, .. } = stored;
         // An undo can give the record another filter.
         let written_filter = written_filter.filter(|text| validate::filter(text).is_ok_and(|form| form == subscription.filter));
-        let fault = if export.is_none() { None } else { self.export_status(&subscription).await?.fault };
+        let fault = if export.is_none() { None } else { self.export_statuses.read(&subscription).await?.fault };
         let topic = self.catalog.topic(&subscription.topic).await?;
         let topic = topic.filter(|topic| topic.topic.incarnation == subscription.topic_incarnation);
         Ok(SubscriptionView { subscription, topic, export, fault, exact_durations, written_filter })
@@ -283,7 +283,7 @@ impl Resources {
             }
             if next.export != before.export {
                 let status = self.check_destination(&next).await?;
-                self.set_export_status(next.subscription.incarnation, &status).await?;
+                self.export_statuses.write(next.subscription.incarnation, &status).await?;
             }
             if self.write_update(&before, &mut next, version).await? {
                 self.align_after_change(&next).await;

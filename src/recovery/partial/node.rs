@@ -101,7 +101,7 @@ pub(crate) async fn store(
         let range = start..start + request.len() as u32;
 
         try_join_all(recipients().map(|(recipient, incarnation)| check_exists(connector, &recipient.name, *incarnation))).await?;
-        try_join_all(claims.iter().map(|claim| resources.check_claim(claim))).await?;
+        try_join_all(claims.iter().map(|claim| resources.checkpoints.check(claim))).await?;
 
         let addressed = recipients().map(|(to, _)| Recipient { name: to.name.clone(), indexes: within(to, &range).collect() });
         let addressed: Vec<_> = addressed.filter(|recipient| !recipient.indexes.is_empty()).collect();
@@ -109,7 +109,7 @@ pub(crate) async fn store(
 
         let advances = claims.into_iter().zip(&groups).map(|(claim, group)| {
             let added = group.iter().map(|(recipient, incarnation)| (*incarnation, within(recipient, &range).count() as u64));
-            resources.advance_restore(claim, added.collect())
+            resources.checkpoints.advance(claim, added.collect())
         });
         claims = try_join_all(advances.collect::<Vec<_>>()).await?;
     }

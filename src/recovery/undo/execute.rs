@@ -55,7 +55,7 @@ impl Plan {
             }
 
             if let Some(claim) = claim
-                && let Err(error) = resources.finish_restore(claim).await
+                && let Err(error) = resources.checkpoints.finish(claim).await
             {
                 tracing::debug!(%error, "the checkpoint of an undo remains until it expires");
             }

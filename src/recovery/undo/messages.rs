@@ -197,7 +197,7 @@ async fn restore_group(
         let incarnation = incarnations[selector.at];
         let planned = Progress { restored: [(incarnation, 0)].into(), ..Progress::default() };
 
-        let claim = connector.resources.claim_restore(selector.record.change.id(), 0, planned).await?;
+        let claim = connector.resources.checkpoints.claim(selector.record.change.id(), 0, planned).await?;
         selector.to_skip = claim.checkpoint.progress.restored[&incarnation];
         claims.push(claim);
     }

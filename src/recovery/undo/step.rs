@@ -173,7 +173,7 @@ impl Step {
         }
 
         if let Found::Subscription(existing) = &self.found
-            && let Some((checkpoint, _)) = connector.resources.checkpoint(change.id()).await?
+            && let Some((checkpoint, _)) = connector.resources.checkpoints.read(change.id()).await?
         {
             self.restored_earlier = checkpoint.progress.restored.get(&existing.incarnation).copied().unwrap_or(0);
         }

@@ -120,7 +120,7 @@ impl<const FILES: bool> SerialSink for Exporter<FILES> {
             state.suspects = None;
             if !FILES && state.history_of.as_ref() != Some(&entry.export) {
                 // The previous worker may have left a fault.
-                let status = self.connector.resources.export_status(&entry.subscription).await.unwrap_or_default();
+                let status = self.connector.resources.export_statuses.read(&entry.subscription).await.unwrap_or_default();
                 state.history = History::after(status.fault.as_ref());
                 state.status.is_new = status.is_new;
                 state.history_of = Some(entry.export.clone());
@@ -189,7 +189,7 @@ impl<const FILES: bool> SerialSink for Exporter<FILES> {
             }
             Err(error) => matches!(error, ConnectorError::NotFound(_)),
         };
-        if is_over && let Err(error) = self.connector.resources.set_export_status(incarnation, &Status::default()).await {
+        if is_over && let Err(error) = self.connector.resources.export_statuses.write(incarnation, &Status::default()).await {
             tracing::debug!(%error, "cannot delete the status of an export");
         }
     }
@@ -328,7 +328,7 @@ impl<const FILES: bool> Exporter<FILES> {
 
     async fn report(&self, state: &mut State) {
         if state.reported.as_ref() != Some(&state.status) && !self.stop.is_cancelled() {
-            match self.connector.resources.set_export_status(self.subscription.queue.incarnation, &state.status).await {
+            match self.connector.resources.export_statuses.write(self.subscription.queue.incarnation, &state.status).await {
                 Ok(()) => state.reported = Some(state.status.clone()),
                 Err(error) => tracing::debug!(%error, "cannot store the status of the export"),
             }

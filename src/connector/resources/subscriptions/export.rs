@@ -94,7 +94,9 @@ impl Resources {
             return Ok(false);
         }
         match self.read_stored(&next.subscription.name).await {
-            Ok((before, _)) => Ok(dataset(&before) != dataset(next) || self.export_status(&before.subscription).await?.is_new),
+            Ok((before, _)) => {
+                Ok(dataset(&before) != dataset(next) || self.export_statuses.read(&before.subscription).await?.is_new)
+            }
             Err(ConnectorError::NotFound(_)) => Ok(true),
             Err(error) => Err(error),
         }
