@@ -37,7 +37,6 @@ use self::{
 use crate::{audit::AuditLog, broker::Engine, budget::Pools, model::encryption::EncryptionKeys, telemetry::Tracer};
 
 pub(crate) mod addressed;
-mod census;
 pub(crate) mod cluster;
 mod config;
 pub(crate) mod data_id;

@@ -6,9 +6,9 @@ pub mod catalog;
 pub(crate) mod checkpoints;
 pub(super) mod dead_letter_topics;
 pub(crate) mod deduplication;
+pub(super) mod delay;
 pub(crate) mod exact_durations;
 mod expiry_labels;
-pub(super) mod expiry_requests;
 pub(crate) mod export_status;
 mod lenient;
 pub(super) mod listing;
@@ -37,7 +37,7 @@ use parking_lot::Mutex;
 use self::{
     catalog::{Catalog, SubscriptionEntry, TopicEntry},
     checkpoints::Checkpoints,
-    expiry_requests::ExpiryRequests,
+    delay::{Delays, expiry_requests::ExpiryRequests},
     export_status::ExportStatuses,
     policies::CustomRoles,
     subscriptions::export::Destinations,
@@ -108,6 +108,11 @@ impl Resources {
             audit_log: parts.audit_log,
             destinations: parts.destinations,
         }
+    }
+
+    /// The operations on subscriptions with delayed delivery.
+    pub(super) fn delays(&self) -> Delays<'_> {
+        Delays::new(self)
     }
 
     /// Starts following the broker's events.

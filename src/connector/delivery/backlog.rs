@@ -13,7 +13,7 @@ use crate::{
     broker::{EngineError, Listing, QueueStats},
     connector::{
         ConnectorError, SubscriptionEntry,
-        census::{Census, Counts},
+        resources::delay::census::{Census, Counts},
     },
     util::task,
 };

@@ -98,7 +98,7 @@ impl SubscriptionState {
 
         // Once a message is acknowledged, nothing else shows how long it has held back the later ones of its key.
         if delivers && !holds.is_empty() {
-            Box::pin(resources.record_holds(&entry.subscription.name, &holds, now_ms)).await?;
+            Box::pin(resources.delays().record_holds(&entry.subscription.name, &holds, now_ms)).await?;
         }
 
         let count = verdicts.iter().filter(|verdict| **verdict != Verdict::Keep).count();
@@ -108,7 +108,7 @@ impl SubscriptionState {
             decided.write().await;
         }
         if count > 0 || !batch.is_empty() {
-            Box::pin(resources.align_retention_once(entry)).await;
+            Box::pin(resources.delays().align_retention_once(entry)).await;
         }
         Ok(count)
     }

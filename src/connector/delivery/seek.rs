@@ -11,7 +11,7 @@ use crate::{
         ConnectorError, Stored, SubscriptionEntry, addressed,
         draft::Span,
         publish::{Destination, PublishRequest},
-        resources::{snapshots::StoredSnapshot, subscriptions::intents::IntentStep, undo::Action, validate},
+        resources::{delay::IntentStep, snapshots::StoredSnapshot, undo::Action, validate},
     },
     model::{
         EncodedMessage, Snapshot, SnapshotName, Subscription, SubscriptionName,

@@ -14,7 +14,7 @@ use crate::{
         ConnectorError, Stored, addressed, record,
         resources::{
             catalog::queue_ref,
-            expiry_requests::{PASS, search_interval},
+            delay::expiry_requests::{PASS, search_interval},
         },
     },
     model::{ExpirationPolicy, Snapshot, Subscription},
@@ -108,7 +108,7 @@ impl Expiry {
     async fn serve_expiry_requests(&self) {
         let requests = &self.resources.expiry_requests;
         for name in requests.take() {
-            match self.resources.expire_messages(&name, |_| true).await {
+            match self.resources.delays().expire_messages(&name, |_| true).await {
                 Err(ConnectorError::NotFound(_)) => {}
                 Err(ConnectorError::Unavailable(_) | ConnectorError::Contended) => requests.postpone(name),
                 outcome => report(outcome),
@@ -118,7 +118,7 @@ impl Expiry {
         let began = Instant::now();
         let due = requests.due();
         for name in &due {
-            match self.resources.expire_messages(name, |period_ms| search_interval(period_ms) < PASS).await {
+            match self.resources.delays().expire_messages(name, |period_ms| search_interval(period_ms) < PASS).await {
                 Err(ConnectorError::NotFound(_)) => requests.stop_repeating(name),
                 outcome => report(outcome),
             }
@@ -156,8 +156,8 @@ impl Expiry {
             |period_ms| u128::from(pass).is_multiple_of((search_interval(period_ms).as_millis() / PASS.as_millis()).max(1));
         for name in delayed {
             self.serve_expiry_requests().await;
-            outcome = outcome.and(self.resources.expire_messages(&name, is_in_turn).await);
-            outcome = outcome.and(self.resources.survey_messages(&name).await);
+            outcome = outcome.and(self.resources.delays().expire_messages(&name, is_in_turn).await);
+            outcome = outcome.and(self.resources.delays().survey_messages(&name).await);
         }
         outcome
     }

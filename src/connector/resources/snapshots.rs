@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Resources,
     catalog::{queue_ref, topic_ref},
+    delay::census::{Census, Counts},
     listing::{Listing, Page, PageRequest, check_project},
     mask::{Paths, merge, path},
     subscriptions::Stored,
@@ -16,7 +17,6 @@ use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind},
     connector::{
         ConnectorConfig, ConnectorError, SubscriptionEntry,
-        census::{Census, Counts},
         draft::{SnapshotDraft, Span},
         record,
         retry_budget::{unless_conflict, update_record},

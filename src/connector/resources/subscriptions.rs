@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{
     Resources,
     catalog::{TopicEntry, queue_ref, topic_ref},
+    delay,
     exact_durations::ExactDurations,
     export_status::Status,
     listing::{Listing, Page, PageRequest, check_project},
@@ -31,14 +32,10 @@ use crate::{
     },
 };
 
-mod cutoffs;
-mod delay;
 pub(crate) mod export;
 mod fields;
-pub(in crate::connector) mod intents;
 mod labels;
 mod retention;
-mod retention_guard;
 mod sources;
 mod stored;
 
@@ -285,9 +282,9 @@ impl Resources {
                 let status = self.check_destination(&next).await?;
                 self.export_statuses.write(next.subscription.incarnation, &status).await?;
             }
-            if self.write_update(&before, &mut next, version).await? {
+            if self.delays().write_update(&before, &mut next, version).await? {
                 self.align_after_change(&next).await;
-                self.expire_if_shortened(&before, &next);
+                self.delays().expire_if_shortened(&before, &next);
                 return Ok(self.view(next).await?);
             }
             retries.spend().await?;
@@ -304,7 +301,7 @@ impl Resources {
     }
 
     /// Writes a changed subscription; false when another change came first.
-    async fn write(&self, next: &mut Stored, version: u64) -> Result<bool, ConnectorError> {
+    pub(super) async fn write(&self, next: &mut Stored, version: u64) -> Result<bool, ConnectorError> {
         next.follow_topic(self.topic_retention_ms(&next.subscription).await?);
 
         // A detached queue has nothing left to configure, and must not be attached again.
@@ -312,7 +309,7 @@ impl Resources {
         self.write_with(next, version, effect).await
     }
 
-    async fn write_with(&self, next: &Stored, version: u64, effect: Effect) -> Result<bool, ConnectorError> {
+    pub(super) async fn write_with(&self, next: &Stored, version: u64, effect: Effect) -> Result<bool, ConnectorError> {
         self.record_use(next.subscription.incarnation);
         was_written(self.catalog.change(update(next, version, effect)?).await)
     }
@@ -396,7 +393,7 @@ impl Resources {
     }
 }
 
-fn update(next: &Stored, version: u64, effect: Effect) -> Result<Change, ConnectorError> {
+pub(super) fn update(next: &Stored, version: u64, effect: Effect) -> Result<Change, ConnectorError> {
     let name = next.subscription.name.to_string();
     Ok(Change::new(Kind::Subscription, name, Expect::Version(version), Some(record::encode(next)?), effect))
 }

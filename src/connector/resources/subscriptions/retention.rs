@@ -2,16 +2,27 @@
 //!
 //! Its record has a copy of the topic's period, and the queue is configured from the record. Both are *aligned* after a change of
 //! the subscription or the topic, before a seek that reaches back, and in the janitor's passes. The last two make up for an
-//! interrupted change, and for a queue that release 0.9.0 or an earlier one has configured with the subscription's own period.
+//! interrupted change, and for a queue in an older store that has only the subscription's own period.
 
 use std::collections::HashMap;
 
+use futures::future::try_join_all;
+
 use super::Stored;
 use crate::{
-    broker::{Kind, Listing, engine::pages::Pages},
-    connector::{ConnectorError, catalog::queue_ref, record, resources::Resources},
-    model::{Subscription, Topic},
+    broker::{EngineError, Kind, Listing, engine::pages::Pages},
+    connector::{
+        ConnectorError,
+        catalog::{queue_ref, topic_ref},
+        record,
+        resources::{Resources, delay::IntentStep},
+        retry_budget::update_record,
+    },
+    model::{Subscription, SubscriptionName, Topic},
 };
+
+/// How many of a topic's subscriptions are read at a time.
+const CONCURRENCY: usize = 16;
 
 impl Stored {
     /// The period that applies.
@@ -56,8 +67,74 @@ impl Resources {
         Ok(periods)
     }
 
+    /// Brings the record and the queue's retention up to date with the time and the topic. Returns the record.
+    pub(in crate::connector) async fn align_retention(&self, name: &SubscriptionName) -> Result<Stored, ConnectorError> {
+        let stored = self.align_with(name, IntentStep::Finish).await?;
+        self.expiry_requests.repeat(&stored);
+        Ok(stored)
+    }
+
+    /// The same, with a choice of what happens to intents.
+    pub(in crate::connector) async fn align_with(
+        &self,
+        name: &SubscriptionName,
+        step: IntentStep,
+    ) -> Result<Stored, ConnectorError> {
+        update_record(|| async {
+            let (mut stored, version) = self.read_stored(name).await?;
+            if !stored.is_delayed() {
+                return Ok(self.align_period(&mut stored, version).await?.then_some(stored));
+            }
+
+            self.delays().align(stored, version, step).await
+        })
+        .await
+    }
+
+    /// A concurrent change of the topic may have missed this one. After a failure, the janitor tries again.
+    pub(in crate::connector) async fn align_after_change(&self, stored: &Stored) {
+        let name = &stored.subscription.name;
+        if !stored.is_delayed() {
+            let mut current = stored.clone();
+            current.follow_topic(self.topic_retention_ms(&stored.subscription).await.unwrap_or_default());
+            if current.extended_retention_ms == stored.extended_retention_ms {
+                return;
+            }
+        }
+
+        if let Err(error) = Box::pin(self.align_retention(name)).await {
+            tracing::debug!(subscription = %name, %error, "cannot check the queue's retention");
+        }
+    }
+
+    /// Passes a topic's retention period on to its subscriptions.
+    pub(in crate::connector) async fn align_subscriptions_of(&self, topic: &Topic) -> Result<(), ConnectorError> {
+        let route = match self.broker.route(&topic_ref(&topic.name, topic.incarnation)).await {
+            Err(EngineError::Gone) => return Ok(()),
+            route => route?,
+        };
+
+        for some in route.subscriptions.chunks(CONCURRENCY) {
+            try_join_all(some.iter().map(|attached| self.align_attached(&attached.name))).await?;
+        }
+        Ok(())
+    }
+
+    async fn align_attached(&self, name: &str) -> Result<(), ConnectorError> {
+        let name = SubscriptionName::parse(name)?;
+        match self.align_retention(&name).await {
+            Err(ConnectorError::Full(_)) => {
+                self.expiry_requests.add(name);
+                Ok(())
+            }
+            // A retry of the topic's update comes here again. A deleted or corrupt subscription must not fail it.
+            Err(error @ (ConnectorError::Unavailable(_) | ConnectorError::Contended)) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Aligns a subscription without delayed delivery. Returns false when another change came first.
-    pub(super) async fn align_period(&self, stored: &mut Stored, version: u64) -> Result<bool, ConnectorError> {
+    async fn align_period(&self, stored: &mut Stored, version: u64) -> Result<bool, ConnectorError> {
         let topic_retention_ms = self.topic_retention_ms(&stored.subscription).await?;
         if !stored.depends_on_topic(topic_retention_ms) {
             return Ok(true);

@@ -3,9 +3,14 @@
 //! Delivery drops a message that is addressed to others. A seek therefore adds the snapshot's sources to the subscription's record
 //! before it takes effect, and removes the former sources afterwards. An interrupted seek leaves both, which loses nothing.
 
-use super::{Stored, delay::ENGINE_RETENTION_MS};
+use super::Stored;
 use crate::{
-    connector::{ConnectorError, catalog::topic_ref, resources::Resources, retry_budget::update_record},
+    connector::{
+        ConnectorError,
+        catalog::topic_ref,
+        resources::{Resources, delay::ENGINE_RETENTION_MS},
+        retry_budget::update_record,
+    },
     model::{
         Subscription, SubscriptionName, labels::BACKLOG_LABEL, limits::MAX_RETENTION_SECONDS, migration::digest,
         recipients::Sources,

@@ -2,9 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::retention_guard::RetentionGuard;
 use crate::{
-    connector::resources::{exact_durations::ExactDurations, redis_stream},
+    connector::resources::{delay::retention_guard::RetentionGuard, exact_durations::ExactDurations, redis_stream},
     model::{Subscription, export::Export, recipients::Sources},
     rules::{
         controls::Controls,

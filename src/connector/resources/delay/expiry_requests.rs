@@ -9,8 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::subscriptions::Stored;
-use crate::model::SubscriptionName;
+use crate::{connector::Stored, model::SubscriptionName};
 
 /// Between two passes of the janitor over all subscriptions.
 pub(in crate::connector) const PASS: Duration = Duration::from_secs(15 * 60);
@@ -39,7 +38,7 @@ pub(in crate::connector) fn search_interval(period_ms: u64) -> Duration {
 }
 
 impl ExpiryRequests {
-    pub(super) fn add(&self, name: SubscriptionName) {
+    pub(in crate::connector::resources) fn add(&self, name: SubscriptionName) {
         self.names.lock().insert(name);
         self.added.notify_one();
     }
@@ -58,7 +57,7 @@ impl ExpiryRequests {
         self.repeated.lock().remove(name);
     }
 
-    pub(super) fn repeat(&self, stored: &Stored) {
+    pub(in crate::connector::resources) fn repeat(&self, stored: &Stored) {
         let name = &stored.subscription.name;
         let shortest = stored.periods().into_iter().map(|(period_ms, _)| search_interval(period_ms)).min();
         let mut repeated = self.repeated.lock();

@@ -2,10 +2,10 @@
 //!
 //! The intent is stored first, and the result follows from the backlog, so any node can finish the record.
 
-use super::Stored;
+use super::{Delays, census::read_backlog};
 use crate::{
     broker::{Listing, QueueRef},
-    connector::{ConnectorError, SubscriptionEntry, catalog::queue_ref, census::read_backlog, resources::Resources},
+    connector::{ConnectorError, Stored, SubscriptionEntry, catalog::queue_ref},
     rules::delay::{Exemptions, Intent, Operation},
 };
 
@@ -26,7 +26,7 @@ pub(in crate::connector) enum IntentStep {
     Record(Intent),
 }
 
-impl Resources {
+impl Delays<'_> {
     /// Changes a copy of the record.
     pub(super) async fn take_intent_step(&self, next: &mut Stored, step: IntentStep) -> Result<(), ConnectorError> {
         if next.acked_retention_ms() == 0 {
@@ -73,11 +73,11 @@ impl Resources {
         let logged_before_ms = history.set_ceilings(intent);
 
         let now_ms = self.broker.now_ms();
-        let memory = self.pools.deliveries.account(entry.subscription.name.as_str());
+        let memory = self.resources.pools.deliveries.account(entry.subscription.name.as_str());
         let mut oldest_ms = u64::MAX;
         let mut exemptions = Exemptions::default();
         let mut read_bytes = 0;
-        let read = read_backlog(self.broker.as_ref(), &memory, &entry.queue, |message| {
+        let read = read_backlog(self.broker, &memory, &entry.queue, |message| {
             let timing = timetable.timing_of_stored(message, now_ms);
             oldest_ms = oldest_ms.min(timing.published_ms);
 

@@ -1,11 +1,15 @@
-//! Reads the records that releases 0.5.0 and 0.6.0 have guarded against an update by release 0.4.0.
+//! Reads a subscription's record that has the field `retention_guard`, as releases 0.5.0 and 0.6.0 wrote it.
 //!
-//! Such a record has the engine's long retention period in place of the real one. The next write restores its usual form.
+//! Such a record has the engine's long retention period in place of the real one, which the field holds. The next write restores
+//! the record's usual form.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Stored, delay::ENGINE_RETENTION_MS};
-use crate::rules::{controls::Controls, delay::Delay};
+use super::ENGINE_RETENTION_MS;
+use crate::{
+    connector::Stored,
+    rules::{controls::Controls, delay::Delay},
+};
 
 /// The subscription when it was guarded.
 #[derive(Debug, Clone, Deserialize)]
@@ -26,7 +30,7 @@ impl<'de> Deserialize<'de> for Stored {
         let mut stored = Self::deserialize(deserializer)?;
         let Some(RetentionGuard { retention_ms, attribute }) = stored.retention_guard.take() else { return Ok(stored) };
 
-        // Release 0.4.0 may have set another period or another label since.
+        // The period or the label may have been changed since, by a writer that did not know the field.
         if stored.subscription.message_retention_ms == ENGINE_RETENTION_MS {
             stored.subscription.message_retention_ms = retention_ms;
         }

@@ -31,7 +31,7 @@ const OLDEST_SEARCH_BYTES: usize = 16 << 20;
 /// Stands for the time of a key that waits.
 const WAITING: u64 = u64::MAX;
 
-pub(super) struct Census<'a> {
+pub(in crate::connector) struct Census<'a> {
     pub broker: &'a dyn Engine,
     pub entry: &'a SubscriptionEntry,
     pub timetable: &'a Timetable,
@@ -41,7 +41,7 @@ pub(super) struct Census<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct Counts {
+pub(in crate::connector) struct Counts {
     /// What the engine reported at the start.
     pub engine: ScheduleStats,
     pub due: u64,
