@@ -5,7 +5,6 @@
 pub(crate) mod authorities;
 mod chain;
 mod client;
-mod files;
 mod handshakes;
 pub(crate) mod identity;
 mod peer;
@@ -15,7 +14,6 @@ mod trust;
 
 pub use client::{Client, PROBES, Trust};
 pub(crate) use client::{client_config, pinned_config};
-pub use files::Watched;
 pub use peer::PeerName;
 pub(crate) use read_ahead::ReadAhead;
 pub(crate) use server::RejectedChain;

@@ -16,8 +16,7 @@ use crate::{
     model::encryption::{EncryptionKeys, KeyId},
     recovery::{self, key_holders::first_key_holder},
     settings::{Config, keys::ENVIRONMENT_PREFIX},
-    tls::Watched,
-    util::text_file::reload_status::FileKind,
+    util::text_file::{reload_status::FileKind, watched::Watched},
 };
 
 const WARNING: &str = "the file of encryption keys changed but can't be used; keeping the previous keys";

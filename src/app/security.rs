@@ -13,8 +13,7 @@ use crate::{
     },
     connector::{Connector, secret::SigningSecret},
     settings::{Config, keys::ENVIRONMENT_PREFIX},
-    tls::Watched,
-    util::text_file::{self, reload_status::FileKind},
+    util::text_file::{self, reload_status::FileKind, watched::Watched},
 };
 
 /// What there is before the broker is ready.

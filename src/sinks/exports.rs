@@ -38,8 +38,7 @@ use crate::{
         Subscription,
         export::{Export, Fault, FaultKind},
     },
-    tls::Watched,
-    util::text_file::reload_status::FileKind,
+    util::text_file::{reload_status::FileKind, watched::Watched},
 };
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);

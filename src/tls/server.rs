@@ -13,12 +13,12 @@ use tokio::{
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use super::{
-    TlsError, Watched, certificates,
+    TlsError, certificates,
     chain::{Chain, Defect},
     handshakes::Handshakes,
     private_key, provider, read, roots,
 };
-use crate::util::text_file::reload_status::FileKind;
+use crate::util::text_file::{reload_status::FileKind, watched::Watched};
 
 /// Protocols a client may choose by ALPN, ours first.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];

@@ -6,6 +6,7 @@ pub(crate) mod path;
 pub(crate) mod reload_status;
 pub(crate) mod reloaded;
 pub(crate) mod scalar;
+pub(crate) mod watched;
 pub(crate) mod yaml;
 
 use std::{

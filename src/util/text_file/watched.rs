@@ -9,10 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::util::text_file::{
-    self,
-    reload_status::{self, FileKind},
-};
+use super::reload_status::{self, FileKind};
 
 /// How often files are looked at. They are small, and their content is what is compared: a time stamp may stay the same,
 /// and a mounted secret changes by its folder's link.
@@ -24,7 +21,7 @@ const MISSING_LOOKS: u32 = 3;
 const RETRY_LOOKS: u32 = 10;
 
 /// The content of some files as it was last seen.
-pub struct Watched {
+pub(crate) struct Watched {
     paths: Vec<PathBuf>,
     /// `None` for a file that has never been readable.
     seen: Vec<Option<Vec<u8>>>,
@@ -39,19 +36,19 @@ impl Watched {
     }
 
     /// Makes the next look find a change.
-    pub(crate) fn unseen(mut self) -> Self {
+    pub fn unseen(mut self) -> Self {
         self.seen.fill(Some(vec![0]));
         self
     }
 
     /// Calls `reload` whenever a file changes, for ever. Until it succeeds, and while a file is missing, the failure is among
     /// the [`reload_status::failures`]. `warning` is logged with each new error.
-    pub(crate) async fn follow(self, kind: FileKind, warning: &str, mut reload: impl FnMut() -> Result<(), String>) {
+    pub async fn follow(self, kind: FileKind, warning: &str, mut reload: impl FnMut() -> Result<(), String>) {
         self.follow_async(kind, warning, move || std::future::ready(reload())).await;
     }
 
     /// The same for a reload that waits. The files are not looked at meanwhile.
-    pub(crate) async fn follow_async<F>(mut self, kind: FileKind, warning: &str, mut reload: impl FnMut() -> F)
+    pub async fn follow_async<F>(mut self, kind: FileKind, warning: &str, mut reload: impl FnMut() -> F)
     where
         F: Future<Output = Result<(), String>>,
     {
@@ -74,7 +71,7 @@ impl Watched {
                 None if is_due => {
                     is_due = false;
                     looks_since_reload = 0;
-                    reload().await.err().map(|error| text_file::brief(&error))
+                    reload().await.err().map(|error| super::brief(&error))
                 }
                 _ => continue,
             };
@@ -110,5 +107,5 @@ struct Look {
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
-    text_file::read_bytes(std::fs::File::open(path)?)
+    super::read_bytes(std::fs::File::open(path)?)
 }
