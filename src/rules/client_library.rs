@@ -17,7 +17,6 @@ pub(crate) enum ClientLibrary {
     NodeJs,
     /// It stops reading only while a handler blocks the event loop.
     NodeJs5,
-    /// It sends each receipt before it starts the handler.
     Python,
     /// A version that sends no routing header, or a program that uses the generated client and a UUID.
     PythonOrGenerated,
@@ -59,6 +58,27 @@ pub(crate) enum OnClose {
     Drops,
 }
 
+/// When a client stops reading, as far as the node can tell in advance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pause {
+    Unknown,
+    /// It stops reading all streams of its connection together, so one unread message shows that.
+    WholeConnection,
+    /// It stops at the stream's limit, as [`is_python_paused`] describes.
+    AtLimit,
+}
+
+/// What the `client_id` of a stream identifies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IdScope {
+    /// Only that stream. The client's other streams are recognized by their address.
+    Stream,
+    /// The process, and no later one.
+    Process,
+    /// The client, and perhaps a process that replaces it.
+    Client,
+}
+
 pub(crate) struct Habits {
     pub name: &'static str,
     /// How to keep the library from being sent more than it reads.
@@ -73,6 +93,10 @@ pub(crate) struct Habits {
     pub on_close: OnClose,
     /// With exactly-once delivery, it does not run a message whose receipt is rejected.
     pub discards_rejected: bool,
+    /// It sends each receipt before it starts the handler, so a message without one cannot have crashed it.
+    pub sends_receipt_first: bool,
+    pub pause: Pause,
+    pub id_scope: IdScope,
 }
 
 const OTHER: Habits = Habits {
@@ -84,6 +108,9 @@ const OTHER: Habits = Habits {
     has_heartbeat: true,
     on_close: OnClose::Reads,
     discards_rejected: false,
+    sends_receipt_first: false,
+    pause: Pause::Unknown,
+    id_scope: IdScope::Client,
 };
 /// A library that no other program can be mistaken for.
 const CERTAIN: Habits = Habits { evidence: Evidence::ReadMessage, receipts: Receipts::Sent, ..OTHER };
@@ -94,7 +121,13 @@ impl ClientLibrary {
         match self {
             Self::Other => &OTHER,
             Self::CSharp => &Habits { name: "C#", remedy: "set ClientCount to 1", evidence: Evidence::ReadMessage, ..OTHER },
-            Self::Go => &Habits { name: "Go", remedy: "set NumGoroutines to 1", on_close: OnClose::DropsOnReopen, ..PROMPT },
+            Self::Go => &Habits {
+                name: "Go",
+                remedy: "set NumGoroutines to 1",
+                on_close: OnClose::DropsOnReopen,
+                id_scope: IdScope::Process,
+                ..PROMPT
+            },
             Self::Java => &Habits {
                 name: "Java",
                 remedy: "set the parallel pull count to 1",
@@ -107,6 +140,8 @@ impl ClientLibrary {
                 remedy: "set streamingOptions.maxStreams to 1",
                 evidence: Evidence::MissingReceipt,
                 on_close: OnClose::Drops,
+                pause: Pause::WholeConnection,
+                id_scope: IdScope::Stream,
                 ..PROMPT
             },
             Self::NodeJs5 => &Habits { name: "Node.js 5", remedy: "move blocking work to a worker thread", ..CERTAIN },
@@ -116,6 +151,8 @@ impl ClientLibrary {
                 remedy: "set max_messages to the number of threads, and do not use use_legacy_flow_control",
                 evidence: Evidence::ReadMessageOrLimit,
                 receipts: Receipts::Unknown,
+                sends_receipt_first: true,
+                pause: Pause::AtLimit,
                 ..PROMPT
             },
             Self::PythonOrGenerated => &Habits {

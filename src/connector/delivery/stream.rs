@@ -6,7 +6,6 @@
 //! messages that were sent but not read.
 
 mod hang_up;
-mod holds;
 mod incoming;
 mod keeper;
 mod liveness;
@@ -16,6 +15,7 @@ mod retirement;
 mod returns;
 mod shared;
 mod sharing;
+mod suspensions;
 mod unread;
 mod vacancies;
 

@@ -31,7 +31,7 @@ use crate::{
         observer::activity::{Consumer, Report},
         peers::Query,
     },
-    rules::client_library::{ClientLibrary, Habits, OnClose, Receipts},
+    rules::client_library::{Habits, IdScope, OnClose, Receipts},
     util::retry::Throttle,
 };
 
@@ -214,7 +214,7 @@ impl Keeper {
 
     fn is_of_this_client(&self, consumer: &Consumer) -> bool {
         let client = &self.shared.stream.client;
-        if client.reader == ClientLibrary::NodeJs {
+        if self.habits().id_scope == IdScope::Stream {
             !client.is_proxied && consumer.address == client.address
         } else {
             !client.id.is_empty() && consumer.client_id == client.id

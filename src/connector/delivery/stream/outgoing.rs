@@ -34,7 +34,7 @@ use crate::{
     },
     model::meter::add,
     rules::{
-        client_library::{ClientLibrary, Receipts, is_python_paused},
+        client_library::{ClientLibrary, Pause, Receipts, is_python_paused},
         flow_control::{self, Budget, MAX_RESPONSE_BYTES},
         lease,
     },
@@ -195,13 +195,13 @@ impl Outgoing {
 
     /// Whether the client is known not to read what it would be sent.
     fn is_paused(&mut self, reader: ClientLibrary, is_ordered: bool) -> bool {
-        let is_held = self.is_held(reader);
+        let is_suspended = self.is_suspended(reader);
         let stream = &self.shared.stream;
-        let is_paused = match reader {
-            _ if is_held || self.liveness.is_silent() => true,
-            ClientLibrary::NodeJs => stream.unread_messages.load(Relaxed) > 0 || self.is_sibling_unread(),
+        let is_paused = match reader.habits().pause {
+            _ if is_suspended || self.liveness.is_silent() => true,
+            Pause::WholeConnection => stream.unread_messages.load(Relaxed) > 0 || self.is_sibling_unread(),
             // With ordering, the library does not count the messages that wait for their keys.
-            ClientLibrary::Python if !is_ordered => {
+            Pause::AtLimit if !is_ordered => {
                 let (messages, bytes) = (stream.session.outstanding_messages(), stream.session.outstanding_bytes());
                 self.is_python_paused = is_python_paused(self.is_python_paused, &stream.limits, messages, bytes);
                 self.is_python_paused && self.shared.unread(|unread| unread.receipts != Receipts::Missing)
@@ -217,7 +217,7 @@ impl Outgoing {
     }
 
     /// Whether the client must wait until `lease_at`, so that other consumers get the messages that it has left unread.
-    fn is_held(&mut self, reader: ClientLibrary) -> bool {
+    fn is_suspended(&mut self, reader: ClientLibrary) -> bool {
         if reader == ClientLibrary::Other {
             return false;
         }

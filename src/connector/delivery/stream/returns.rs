@@ -4,11 +4,11 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use super::holds::Holds;
+use super::suspensions::Suspensions;
 use crate::{
     broker::{ClientTag, LeaseToken, SeqSet},
     connector::observer::activity::Client,
-    rules::client_library::ClientLibrary,
+    rules::client_library::IdScope,
 };
 
 /// More messages than this are forgotten, which spares each of them one more attempt.
@@ -20,9 +20,9 @@ const MAX_DEPARTED: usize = 1000;
 pub(in crate::connector::delivery) struct Returns {
     spared: Mutex<Spared>,
     /// Clients that must not take back the messages that were just recalled from them.
-    pub(super) recalled: Holds,
+    pub(super) recalled: Suspensions,
     /// Clients that have left messages unread in silence. This applies only to their silent streams.
-    pub(super) hung: Holds,
+    pub(super) hung: Suspensions,
 }
 
 /// The sequences of the messages that were unread when their client left.
@@ -65,7 +65,7 @@ impl Returns {
     }
 }
 
-/// Go generates its `client_id`, so no later process has that tag.
+/// The client's tag, if no later process can have it.
 fn process_of(client: &Client) -> Option<ClientTag> {
-    client.tag.filter(|_| client.reader == ClientLibrary::Go)
+    client.tag.filter(|_| client.reader.habits().id_scope == IdScope::Process)
 }

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     broker::{EngineError, UnreadAction},
     connector::delivery::stream::HangUp,
-    rules::client_library::{ClientLibrary, OnClose, Receipts},
+    rules::client_library::{OnClose, Receipts},
     util::retry::Backoff,
 };
 
@@ -52,8 +52,8 @@ struct Closing {
 impl Keeper {
     /// Looks after the unread messages of the ended stream, if it may have any.
     pub fn close(self: &Arc<Self>, ending: Ending) -> Option<JoinHandle<()>> {
-        // The messages that were just sent may be running, or may have crashed the client. Python starts none without a receipt.
-        if ending.is_failure && !(ending.is_by_client && self.shared.stream.client.reader == ClientLibrary::Python) {
+        // The messages that were just sent may be running, or may have crashed the client.
+        if ending.is_failure && !(ending.is_by_client && self.habits().sends_receipt_first) {
             self.shared.unread(|unread| unread.forget_unconfirmed());
         }
 

@@ -10,11 +10,11 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::Instant;
 
 use self::worker::{Library, Worker};
-use super::ClientLibrary;
 use crate::{
     broker::LeaseToken,
     connector::{ConnectorConfig, delivery::stream::unread::Unread, rig::Rig},
     model::{DeadLetterPolicy, SubscriptionName},
+    rules::client_library::ClientLibrary,
 };
 
 const STEP: Duration = Duration::from_millis(250);

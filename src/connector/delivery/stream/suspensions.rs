@@ -12,14 +12,14 @@ use tokio::time::Instant;
 use crate::{broker::ClientTag, connector::observer::activity::Client};
 
 #[derive(Default)]
-pub(super) struct Holds {
+pub(super) struct Suspensions {
     /// Clients without a tag count as one.
     ends: Mutex<HashMap<Option<ClientTag>, Instant>>,
     /// Spares each lease the lock while `ends` is empty.
     has_any: AtomicBool,
 }
 
-impl Holds {
+impl Suspensions {
     pub fn add(&self, client: &Client, duration: Duration) {
         let mut ends = self.ends.lock();
         ends.insert(client.tag, Instant::now() + duration);
