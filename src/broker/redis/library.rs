@@ -37,6 +37,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "lines",
     "listing",
     "manage",
+    "masks",
     "new_index",
     "notify",
     "ordering",

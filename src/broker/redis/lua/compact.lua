@@ -5,6 +5,8 @@
 
 local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
+local gone_of = require('masks').gone_of
+local unmasked = require('masks').unmasked
 local payloads = require('payloads')
 local standings = require('peek').standings
 local offsets = require('pick').offsets
@@ -16,8 +18,6 @@ local join = require('sets').join
 local pack_set = require('sets').pack_set
 local size_of = require('sets').size_of
 local unpack_set = require('sets').unpack_set
-local gone_of = require('time').gone_of
-local unmasked = require('time').unmasked
 
 local concat = table.concat
 local max = math.max

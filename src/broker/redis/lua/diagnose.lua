@@ -2,6 +2,7 @@
 
 local text_of = require('common').text_of
 local key_for = require('keys')
+local read_mask = require('masks').read_mask
 local read_key = require('ordering').read_key
 local CONFIG = require('queue').CONFIG
 local QUEUE = require('queue').QUEUE
@@ -9,7 +10,6 @@ local current = require('queue').current
 local read_chunk = require('queue').read_chunk
 local read_entry = require('queue').read_entry
 local read_retry = require('queue').read_retry
-local read_mask = require('time').read_mask
 
 -- Entries examined per key, and from each end of a list, sorted set or stream.
 local SAMPLE = 200

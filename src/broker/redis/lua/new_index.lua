@@ -11,14 +11,14 @@ local HOLD_MS = require('holds').HOLD_MS
 local renew_plan = require('holds').renew_plan
 local running_plan = require('holds').running_plan
 local key_for = require('keys')
+local read_mask = require('masks').read_mask
+local unmasked = require('masks').unmasked
 local payloads = require('payloads')
 local ENTRY = require('queue').ENTRY
 local drop = require('queue').drop
 local read_entry = require('queue').read_entry
 local join = require('sets').join
 local pack_set = require('sets').pack_set
-local read_mask = require('time').read_mask
-local unmasked = require('time').unmasked
 
 local floor = math.floor
 local max = math.max

@@ -3,9 +3,10 @@
 
 local on_queue = require('arguments').on_queue
 local MANY_CHUNKS = require('common').MANY_CHUNKS
-local text_of = require('common').text_of
 local ZERO = require('common').ZERO
+local text_of = require('common').text_of
 local key_for = require('keys')
+local mask_of = require('masks').mask_of
 local get_key = require('ordering').get_key
 local is_first = require('ordering').is_first
 local offsets = require('pick').offsets
@@ -21,7 +22,6 @@ local each = require('sets').each
 local from_marks = require('sets').from_marks
 local has = require('sets').has
 local pack_set = require('sets').pack_set
-local mask_of = require('time').mask_of
 
 local concat = table.concat
 local max = math.max

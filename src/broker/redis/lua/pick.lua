@@ -7,6 +7,8 @@ local bulk = require('common').bulk
 local on_error = require('common').on_error
 local text_of = require('common').text_of
 local key_for = require('keys')
+local mask_of = require('masks').mask_of
+local unmasked = require('masks').unmasked
 local unkeyed = require('notify').unkeyed
 local SHARED_GAP = require('ordering').SHARED_GAP
 local get_key = require('ordering').get_key
@@ -27,8 +29,6 @@ local load_places = require('queue').load_places
 local load_retries = require('queue').load_retries
 local read_entry = require('queue').read_entry
 local has = require('sets').has
-local mask_of = require('time').mask_of
-local unmasked = require('time').unmasked
 
 local ceil = math.ceil
 local floor = math.floor

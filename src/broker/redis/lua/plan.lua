@@ -21,6 +21,8 @@ local renew_hold = require('holds').renew_hold
 local running_plan = require('holds').running_plan
 local supersede_seeks = require('holds').supersede_seeks
 local key_for = require('keys')
+local read_mask = require('masks').read_mask
+local unmasked = require('masks').unmasked
 local place_entry = require('new_index').place_entry
 local read_plan = require('new_index').read_plan
 local write_plan = require('new_index').write_plan
@@ -31,8 +33,6 @@ local read_entry = require('queue').read_entry
 local drop_deliveries = require('seek').drop_deliveries
 local unpack_set = require('sets').unpack_set
 local advance = require('time').advance
-local read_mask = require('time').read_mask
-local unmasked = require('time').unmasked
 
 local byte = string.byte
 local max = math.max

@@ -9,6 +9,7 @@ local clock = require('common').clock
 local text_of = require('common').text_of
 local unsupported = require('common').unsupported
 local key_for = require('keys')
+local put_mask = require('masks').put_mask
 local payloads = require('payloads')
 local pack_set = require('sets').pack_set
 local set_of = require('sets').set_of
@@ -468,13 +469,6 @@ local function flush_lists(q)
     end
 end
 
--- Notes that messages of entry `c` count as acknowledged: '*' for all, or a packed set; in `:gm` for good, in `:mk` until a
--- seek.
-local function put_mask(q, mask_key, c, text)
-    redis.call('HSET', mask_key(q.key), text_of(c), text)
-    q.masked = max(q.masked, c)
-end
-
 -- A finished chunk leaves the index unless its messages are kept for seeking.
 local function forget_entries(q, list)
     local ids = {}
@@ -588,7 +582,6 @@ return {
     need_retry = need_retry,
     open_at = open_at,
     pack_state = pack_state,
-    put_mask = put_mask,
     read_chunk = read_chunk,
     read_entry = read_entry,
     read_retry = read_retry,

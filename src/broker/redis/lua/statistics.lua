@@ -7,6 +7,7 @@ local MANY_CHUNKS = require('common').MANY_CHUNKS
 local text_of = require('common').text_of
 local deferring = require('defer')
 local key_for = require('keys')
+local mask_of = require('masks').mask_of
 local respond = require('notify').respond
 local respond_unchanged = require('notify').respond_unchanged
 local write_back = require('notify').write_back
@@ -14,7 +15,6 @@ local CHUNK = require('queue').CHUNK
 local DROPPING_LINES = require('queue').DROPPING_LINES
 local read_entry = require('queue').read_entry
 local advance = require('time').advance
-local mask_of = require('time').mask_of
 
 local max = math.max
 local min = math.min

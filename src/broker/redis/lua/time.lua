@@ -10,6 +10,8 @@ local remove_unblocked = require('early_acks').remove_unblocked
 local remove_unindexed = require('holds').remove_unindexed
 local key_for = require('keys')
 local continue_dropping_lines = require('lines').continue_dropping_lines
+local mask_of = require('masks').mask_of
+local unmasked = require('masks').unmasked
 local bring_back = require('ordering').bring_back
 local get_key = require('ordering').get_key
 local key_changed = require('ordering').key_changed
@@ -36,17 +38,12 @@ local load_places = require('queue').load_places
 local load_retries = require('queue').load_retries
 local make_ready = require('queue').make_ready
 local need_retry = require('queue').need_retry
-local put_mask = require('queue').put_mask
 local read_entry = require('queue').read_entry
 local read_retry = require('queue').read_retry
 local continue_scan = require('scans').continue_scan
 local each = require('sets').each
-local join = require('sets').join
-local pack_set = require('sets').pack_set
 local sequences_of = require('sets').sequences_of
 local size_of = require('sets').size_of
-local split = require('sets').split
-local unpack_set = require('sets').unpack_set
 
 local max = math.max
 local min = math.min
@@ -172,42 +169,6 @@ local function remove_chunk(q, c, chunk)
     redis.call('HDEL', key_for.chunks(q.key), text_of(c))
     redis.call('ZREM', key_for.deadlines(q.key), text_of(c))
     q.chunks[c] = false
-end
-
-local function read_mask(text)
-    if text == '*' then return { lo = 0, hi = 65534, count = 65535 } end
-    return (unpack_set(text, 1))
-end
-
--- Adds to a mask what `text` names, '*' or a packed set.
-local function add_mask(q, mask_key, c, text)
-    local before = redis.call('HGET', mask_key(q.key), text_of(c))
-    if before and before ~= '*' and text ~= '*' then text = pack_set(join(read_mask(before), read_mask(text))) end
-    put_mask(q, mask_key, c, before == '*' and before or text)
-end
-
--- The messages of an entry that no seek of this queue can restore from it, if there are any.
-local function gone_of(q, c)
-    local text = c <= q.masked and redis.call('HGET', key_for.gone(q.key), text_of(c))
-    return text and read_mask(text)
-end
-
--- Messages of an entry from the cursor on that count as acknowledged: for good, or since the last seek.
-local function mask_of(q, c)
-    if c > q.masked then return nil end
-    local gone, set_aside = redis.call('HGET', key_for.gone(q.key), text_of(c)), redis.call('HGET', key_for.set_aside(q.key),
-        text_of(c))
-    if not gone and not set_aside then return nil end
-    if gone == '*' or set_aside == '*' then return read_mask('*') end
-    if gone and set_aside then return join(read_mask(gone), read_mask(set_aside)) end
-    return read_mask(gone or set_aside)
-end
-
--- How many of an entry's messages are unacknowledged where nothing but a mask is known.
-local function unmasked(e, mask)
-    if not mask then return e.n end
-    local gone = split({ lo = 0, hi = e.n - 1, count = e.n }, mask)
-    return e.n - (gone and size_of(gone) or 0)
 end
 
 -- The entry is forgotten: it is beyond retention, or nothing refers to it any more.
@@ -487,17 +448,12 @@ local function advance(q)
 end
 
 return {
-    add_mask = add_mask,
     advance = advance,
     fail = fail,
     forget_entry = forget_entry,
-    gone_of = gone_of,
     is_kept = is_kept,
     is_trimmed = is_trimmed,
-    mask_of = mask_of,
     put_back = put_back,
-    read_mask = read_mask,
     remove_acked_late = remove_acked_late,
-    unmasked = unmasked,
     withdraw = withdraw,
 }

@@ -4,6 +4,9 @@ local on_queue = require('arguments').on_queue
 local put_back_dead = require('dead_letters').put_back_dead
 local add_hold = require('holds').add_hold
 local key_for = require('keys')
+local add_mask = require('masks').add_mask
+local gone_of = require('masks').gone_of
+local unmasked = require('masks').unmasked
 local respond = require('notify').respond
 local respond_unchanged = require('notify').respond_unchanged
 local write_back = require('notify').write_back
@@ -17,11 +20,8 @@ local write_config = require('queue').write_config
 local begin_scan = require('scans').begin_scan
 local continue_scan = require('scans').continue_scan
 local mask_acknowledged = require('seek').mask_acknowledged
-local add_mask = require('time').add_mask
 local advance = require('time').advance
 local forget_entry = require('time').forget_entry
-local gone_of = require('time').gone_of
-local unmasked = require('time').unmasked
 
 local max = math.max
 
