@@ -52,6 +52,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "put",
     "queue",
     "records",
+    "removal",
     "scans",
     "seek",
     "sets",

@@ -19,7 +19,7 @@ local key_of = require('queue').key_of
 local live_retry = require('queue').live_retry
 local load_places = require('queue').load_places
 local make_ready = require('queue').make_ready
-local remember = require('settle').remember
+local remember = require('removal').remember
 local advance = require('time').advance
 
 local functions = {}

@@ -5,23 +5,20 @@ local INFINITE = require('common').INFINITE
 local key_for = require('keys')
 local get_key = require('ordering').get_key
 local keys_in = require('ordering').keys_in
-local keys_settled = require('ordering').keys_settled
 local ACKED_LATE = require('queue').ACKED_LATE
 local EARLY_ACKS = require('queue').EARLY_ACKS
 local PLACE = require('queue').PLACE
 local by = require('queue').by
-local drop = require('queue').drop
-local end_lease = require('queue').end_lease
-local forget_retry = require('queue').forget_retry
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
 local live_retry = require('queue').live_retry
 local report_ended = require('queue').report_ended
+local take = require('queue').take
+local remove_leased = require('removal').remove_leased
 local each = require('sets').each
 local from_marks = require('sets').from_marks
 local join = require('sets').join
 local size_of = require('sets').size_of
-local split = require('sets').split
 
 local floor = math.floor
 
@@ -51,24 +48,19 @@ end
 -- Passes a set of messages that are outstanding under this lease number to EARLY_ACKS.
 local function mark(q, c, chunk, number, set)
     local acked = { lease = number, session = EARLY_ACKS, at = q.now, deadline = deadline_of(q), redelivered = false, set = set }
-    local kept = {}
-    for _, lease in ipairs(chunk.leases) do
-        local part, rest = nil, lease.set
-        if lease.lease == number and lease.session == EARLY_ACKS then
-            part, rest = lease.set, nil
-            acked.set = join(acked.set, part)
-        elseif lease.lease == number then
-            part, rest = split(lease.set, set)
-            if part then report_ended(q, c, lease, part) end
-        end
-
-        acked.redelivered = acked.redelivered or (part ~= nil and lease.redelivered)
-        lease.set = rest
-        kept[#kept + 1] = rest and lease
+    for _, lease in ipairs((take(chunk, number, set))) do
+        report_ended(q, c, lease, lease.set)
+        acked.redelivered = acked.redelivered or lease.redelivered
     end
-    kept[#kept + 1] = acked
+    for at = #chunk.leases, 1, -1 do
+        local earlier = chunk.leases[at]
+        if earlier.lease == number and earlier.session == EARLY_ACKS then
+            acked.set, acked.redelivered = join(acked.set, earlier.set), acked.redelivered or earlier.redelivered
+            table.remove(chunk.leases, at)
+        end
+    end
+    table.insert(chunk.leases, acked)
 
-    chunk.leases, chunk.dirty = kept, true
     q.acked_early, q.available = q.acked_early + size_of(set), true
     flag_keys(q, chunk, set)
 end
@@ -107,26 +99,6 @@ local function first_behind_gap(q, k, key)
     return c + index
 end
 
-local function remove_set(q, c, set)
-    local chunk, kept = get_chunk(q, c), {}
-    for _, lease in ipairs(chunk.leases) do
-        local part, rest = split(lease.set, set)
-        if part then
-            end_lease(q, c, lease, part)
-            if lease.redelivered then each(part, function(index) forget_retry(q, c + index) end) end
-        end
-
-        lease.set = rest
-        kept[#kept + 1] = rest and lease
-    end
-    chunk.leases = kept
-
-    drop(q, chunk, size_of(set))
-    keys_settled(q, c, chunk, set)
-    -- That module needs `time`, which needs this one.
-    require('new_index').acknowledge_in_plan(q, c, set)
-end
-
 -- Removes the early acks that no longer wait for any message, of the keys in `q.unblocked`.
 local function remove_unblocked(q)
     if not next(q.unblocked) then return end
@@ -148,7 +120,8 @@ local function remove_unblocked(q)
     end
 
     for c, found in pairs(chunks) do
-        if next(found.removable) then remove_set(q, c, from_marks(found.removable, 0, get_chunk(q, c).n - 1)) end
+        local chunk = next(found.removable) and get_chunk(q, c)
+        if chunk then remove_leased(q, c, chunk, nil, from_marks(found.removable, 0, chunk.n - 1)) end
     end
     q.unblocked = {}
 end

@@ -16,7 +16,7 @@ local leave_line = require('ordering').leave_line
 local standings = require('peek').standings
 local PLACE = require('queue').PLACE
 local drop = require('queue').drop
-local end_lease = require('queue').end_lease
+local end_leases = require('queue').end_leases
 local find_entry = require('queue').find_entry
 local forget_retry = require('queue').forget_retry
 local get_chunk = require('queue').get_chunk
@@ -29,7 +29,6 @@ local has = require('sets').has
 local join = require('sets').join
 local pack_set = require('sets').pack_set
 local size_of = require('sets').size_of
-local split = require('sets').split
 local advance = require('time').advance
 local forget_entry = require('time').forget_entry
 local is_kept = require('time').is_kept
@@ -107,24 +106,6 @@ functions.landline_held = on_queue({
     return { entries }
 end)
 
--- Ends the leases of a set of a chunk's messages, and returns how many had one.
-local function end_leases(q, c, chunk, set)
-    local count = 0
-    local kept = {}
-    for _, lease in ipairs(chunk.leases) do
-        local ended, rest = split(lease.set, set)
-        if ended then
-            end_lease(q, c, lease, ended)
-            keys_settled(q, c, chunk, ended)
-            count = count + size_of(ended)
-        end
-        lease.set = rest
-        if rest then kept[#kept + 1] = lease end
-    end
-    chunk.leases = kept
-    return count
-end
-
 -- Takes a message that the cursor has passed out of the place where it waits, and returns whether there was one.
 local function end_wait(q, c, chunk, index)
     local retry = live_retry(q, c + index)
@@ -146,7 +127,11 @@ local function discard(q, e, set)
 
     local chunk = get_chunk(q, e.c)
     local is_fresh = freshness(q, e)
-    local count = chunk and end_leases(q, e.c, chunk, set) or 0
+    local count = 0
+    for _, lease in ipairs(chunk and end_leases(q, e.c, chunk, nil, set, true) or {}) do
+        keys_settled(q, e.c, chunk, lease.set)
+        count = count + size_of(lease.set)
+    end
     each(set, function(index)
         if is_fresh(index) or (chunk and end_wait(q, e.c, chunk, index)) then count = count + 1 end
     end)

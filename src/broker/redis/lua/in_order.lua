@@ -25,6 +25,7 @@ local has = require('sets').has
 local join = require('sets').join
 local sequences_of = require('sets').sequences_of
 local split = require('sets').split
+local without = require('sets').without
 local acknowledge = require('settle').acknowledge
 local chunks_of = require('settle').chunks_of
 local could_have_leased = require('settle').could_have_leased
@@ -37,14 +38,9 @@ local min = math.min
 
 local functions = {}
 
--- In these, nil is the empty set.
+-- Nil is the empty set.
 local function union(a, b)
     return a and b and join(a, b) or a or b
-end
-
-local function without(a, b)
-    if not (a and b) then return a end
-    return (select(2, split(a, b)))
 end
 
 local function subset(set, accepts)

@@ -414,7 +414,7 @@ local function take_back(q, key, k, c, index, at)
                 local taken
                 taken, rest = split(lease.set, from_marks(marks, lease.set.lo, lease.set.hi))
                 end_lease(q, later, lease, taken)
-                other.dirty = true
+                lease.text, other.dirty = nil, true
                 each(taken, function(i)
                     local retry = need_retry(q, later, i)
                     retry.place, retry.aux = 'N', lease.lease

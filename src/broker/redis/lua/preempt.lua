@@ -10,12 +10,11 @@ local keys_in = require('ordering').keys_in
 local grace_of = require('outages').grace_of
 local EARLY_ACKS = require('queue').EARLY_ACKS
 local PLACE = require('queue').PLACE
-local end_lease = require('queue').end_lease
+local end_leases = require('queue').end_leases
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
 local each = require('sets').each
 local from_marks = require('sets').from_marks
-local split = require('sets').split
 
 local function expires(q, lease, limit)
     return lease.deadline <= limit and lease.session ~= EARLY_ACKS and not grace_of(q, lease)
@@ -41,19 +40,6 @@ local function leased_by_key(q, c, sweep)
     return by_key
 end
 
-local function end_leases(q, c, marks)
-    local chunk, kept = get_chunk(q, c), {}
-    local set = from_marks(marks, 0, chunk.n - 1)
-    for _, lease in ipairs(chunk.leases) do
-        local part, rest = split(lease.set, set)
-        if part then end_lease(q, c, lease, part) end
-
-        lease.set = rest
-        kept[#kept + 1] = rest and lease
-    end
-    chunk.leases, chunk.dirty = kept, true
-end
-
 -- Releases the due leases of a key that follow an unacknowledged message, and returns their number.
 local function release_excused(q, k, sweep)
     local key, first = get_key(q, k), INFINITE
@@ -75,7 +61,9 @@ local function release_excused(q, k, sweep)
                 first = sequence
             end
         end
-        if next(marks) then end_leases(q, c, marks) end
+
+        local chunk = next(marks) and get_chunk(q, c)
+        if chunk then end_leases(q, c, chunk, nil, from_marks(marks, 0, chunk.n - 1)) end
     end
 
     for _, message in ipairs(excused) do bring_back(q, message.c, message.index, k, 0, 0) end

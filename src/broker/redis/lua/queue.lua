@@ -14,6 +14,8 @@ local payloads = require('payloads')
 local pack_set = require('sets').pack_set
 local set_of = require('sets').set_of
 local size_of = require('sets').size_of
+local split = require('sets').split
+local without = require('sets').without
 
 local concat = table.concat
 local floor = math.floor
@@ -195,6 +197,7 @@ local function first_deadline(leases)
     return deadline
 end
 
+-- A lease keeps the `text` that it was read from. Whoever changes the lease removes that.
 local function read_chunk(text)
     local payload, n, unacked, bytes, ms, id, flags, length, at = struct.unpack(CHUNK, text)
     local keys = length > 0 and sub(text, at, at + length - 1) or ''
@@ -206,7 +209,7 @@ local function read_chunk(text)
         local set
         set, at = set_of(text, lo, hi, bits, next)
         leases[#leases + 1] = { lease = number, session = session, at = from, deadline = deadline,
-            redelivered = redelivered == 1, set = set, text = sub(text, start, at - 1), whole = set }
+            redelivered = redelivered == 1, set = set, text = sub(text, start, at - 1) }
     end
     return { payload = payload, n = n, unacked = unacked, bytes = bytes, ms = ms, id = id, flags = flags, keys = keys,
         leases = leases, dirty = false, fresh = false, touched = false, noted = first_deadline(leases) }
@@ -217,8 +220,7 @@ local function pack_chunk(chunk)
         #chunk.keys)
     local parts = {}
     for at, lease in ipairs(chunk.leases) do
-        -- What was read and is whole still is written as it was.
-        parts[at] = lease.text and lease.set == lease.whole and lease.text
+        parts[at] = lease.text
             or struct.pack(LEASE, lease.lease, lease.session, lease.at, lease.deadline, lease.redelivered and 1 or 0)
                 .. pack_set(lease.set)
     end
@@ -434,6 +436,39 @@ local function end_lease(q, c, lease, set)
     end
 end
 
+-- Takes a set of messages out of the chunk's leases of this number, or of any without one. Returns the parts that were leased,
+-- each as a lease, and the rest of the set. Early acks stay, unless `with_early_acks` is set.
+local function take(chunk, number, set, with_early_acks)
+    local leases, taken, kept = chunk.leases, {}, 0
+    for at = 1, #leases do
+        local lease = leases[at]
+        local part, rest
+        if set and (not number or lease.lease == number) and (with_early_acks or lease.session ~= EARLY_ACKS) then
+            part, rest = split(lease.set, set)
+        end
+
+        leases[at] = nil
+        if rest or not part then
+            kept = kept + 1
+            leases[kept] = lease
+        end
+        if part then
+            taken[#taken + 1] = not rest and lease or { lease = lease.lease, session = lease.session, at = lease.at,
+                deadline = lease.deadline, redelivered = lease.redelivered, set = part }
+            lease.set, lease.text, chunk.dirty = rest or part, nil, true
+            set = without(set, part)
+        end
+    end
+    return taken, set
+end
+
+-- The same, and ends those leases.
+local function end_leases(q, c, chunk, number, set, with_early_acks)
+    local ended, rest = take(chunk, number, set, with_early_acks)
+    for at = 1, #ended do end_lease(q, c, ended[at], ended[at].set) end
+    return ended, rest
+end
+
 local function make_ready(q, c, index, first)
     local list = first and q.to_front or q.to_back
     list[#list + 1] = struct.pack(PLACE, c, index)
@@ -561,6 +596,7 @@ return {
     current = current,
     drop = drop,
     end_lease = end_lease,
+    end_leases = end_leases,
     find_entry = find_entry,
     first_deadline = first_deadline,
     flush_chunks = flush_chunks,
@@ -586,6 +622,7 @@ return {
     read_entry = read_entry,
     read_retry = read_retry,
     report_ended = report_ended,
+    take = take,
     write_config = write_config,
     write_entry = write_entry,
 }

@@ -70,6 +70,13 @@ local function split(a, b)
     return from_bytes(both, first, last), from_bytes(rest, first, last)
 end
 
+-- What of `a` is not in `b`. Either can be nil.
+local function without(a, b)
+    if not (a and b) then return a end
+    local _, rest = split(a, b)
+    return rest
+end
+
 local function set_byte(set, at)
     return set.bm and (byte(set.bm, at + 1) or 0) or range_byte(set, at)
 end
@@ -158,4 +165,5 @@ return {
     size_of = size_of,
     split = split,
     unpack_set = unpack_set,
+    without = without,
 }

@@ -1,9 +1,7 @@
 -- Acks, nacks, deadline changes and releases.
 
 local on_queue = require('arguments').on_queue
-local SETTLED_MS = require('common').SETTLED_MS
 local SPAN_MS = require('common').SPAN_MS
-local bulk = require('common').bulk
 local text_of = require('common').text_of
 local deferring = require('defer')
 local key_for = require('keys')
@@ -13,7 +11,6 @@ local unmasked = require('masks').unmasked
 local acknowledge_in_plan = require('new_index').acknowledge_in_plan
 local respond = require('notify').respond
 local get_key = require('ordering').get_key
-local keys_settled = require('ordering').keys_settled
 local leave_line = require('ordering').leave_line
 local note_unblocked = require('ordering').note_unblocked
 local ACKED_LATE = require('queue').ACKED_LATE
@@ -23,6 +20,7 @@ local TIMED_LEASES = require('queue').TIMED_LEASES
 local by = require('queue').by
 local drop = require('queue').drop
 local end_lease = require('queue').end_lease
+local end_leases = require('queue').end_leases
 local forget_retry = require('queue').forget_retry
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
@@ -30,6 +28,8 @@ local live_retry = require('queue').live_retry
 local load_chunks = require('queue').load_chunks
 local need_retry = require('queue').need_retry
 local read_entry = require('queue').read_entry
+local take = require('queue').take
+local remove_leased = require('removal').remove_leased
 local each = require('sets').each
 local from_marks = require('sets').from_marks
 local has = require('sets').has
@@ -38,6 +38,7 @@ local pack_set = require('sets').pack_set
 local set_of = require('sets').set_of
 local size_of = require('sets').size_of
 local split = require('sets').split
+local without = require('sets').without
 local advance = require('time').advance
 local fail = require('time').fail
 local put_back = require('time').put_back
@@ -58,45 +59,6 @@ end
 local function read_group(text)
     local c, number, attempt, lo, hi, length, at = struct.unpack('<I8I8I4I2I2I2', text)
     return c, number, attempt, (set_of(text, lo, hi, length, at))
-end
-
--- Takes what is live of `set` out of the chunk's leases of this number, or of any without one. Calls `done` with each lease
--- and part; answers the part of the set that was not live. Early acks are live only for a removal.
-local function take(chunk, number, set, done, is_removal)
-    local kept = {}
-    for _, lease in ipairs(chunk.leases) do
-        local rest = lease.set
-        if set and (not number or lease.lease == number) and (is_removal or lease.session ~= EARLY_ACKS) then
-            local part
-            part, rest = split(lease.set, set)
-            if part then
-                local _, other = split(set, part)
-                set = other
-                chunk.dirty = true
-                done(lease, part)
-            end
-        end
-        if rest then
-            lease.set = rest
-            kept[#kept + 1] = lease
-        end
-    end
-    chunk.leases = kept
-    return set
-end
-
--- Notes which lease acknowledged messages that were delivered several times; 0 for none, when they went as dead letters.
-local function remember(q, c, number, set)
-    local leases, times = {}, {}
-    each(set, function(index)
-        leases[#leases + 1] = text_of(c + index)
-        leases[#leases + 1] = text_of(number)
-        times[#times + 1] = text_of(q.now)
-        times[#times + 1] = text_of(c + index)
-    end)
-    bulk('HSET', key_for.settled_leases(q.key), leases)
-    bulk('ZADD', key_for.settled_times(q.key), times)
-    by(q, q.now + SETTLED_MS)
 end
 
 local function is_parked(q, c, chunk, index)
@@ -134,10 +96,8 @@ local function remove_elsewhere(q, c, chunk, index)
     if retry and retry.place ~= 'L' then
         withdraw(q, chunk, c, index, retry)
     else
-        local elsewhere = take(chunk, nil, one, function(lease, part)
-            end_lease(q, c, lease, part)
-            keys_settled(q, c, chunk, part)
-        end)
+        -- A leased message has no key here.
+        local _, elsewhere = end_leases(q, c, chunk, nil, one)
         if elsewhere then
             if retry or not is_parked(q, c, chunk, index) then return false end
             leave_line(q, key_of(q, chunk, index), c, index)
@@ -166,10 +126,7 @@ local function remove_fresh(q, c, chunk, number, set)
     local e, mask = read_entry(rows[1]), mask_of(q, c)
     if not could_have_leased(q, e, number) then return end
     set = split(set, { lo = 0, hi = e.n - 1, count = e.n })
-    if set and mask then
-        local _, rest = split(set, mask)
-        set = rest
-    end
+    set = without(set, mask)
     if not set then return end
     drop(q, chunk or { unacked = unmasked(e, mask), n = e.n, bytes = e.bytes }, size_of(set))
     add_mask(q, q.retain and key_for.set_aside or key_for.gone, c, pack_set(set))
@@ -196,21 +153,7 @@ local function acknowledge(q, c, number, attempt, set)
     if q.detached or number < q.barrier then return stale_outcome(q) end
     local chunk = get_chunk(q, c)
     local rest = set
-    if chunk then
-        local parts = {}
-        rest = take(chunk, number, set, function(lease, part)
-            end_lease(q, c, lease, part)
-            parts[#parts + 1] = part
-            if lease.redelivered then
-                each(part, function(index) forget_retry(q, c + index) end)
-                if q.once then remember(q, c, number, part) end
-            end
-            drop(q, chunk, size_of(part))
-            acknowledge_in_plan(q, c, part)
-        end, true)
-        -- Who may have a key's next message depends on the leases that are left.
-        for _, part in ipairs(parts) do keys_settled(q, c, chunk, part) end
-    end
+    if chunk then rest = remove_leased(q, c, chunk, number, set) end
     -- 'F' spares the node a later check whether the chunk needs compaction.
     if not rest then return chunk.unacked > 0 and 'D' or 'F' end
     if not q.once then
@@ -264,19 +207,15 @@ end
 
 -- Gives the live part of `set` the deadline that `deadline_of` returns for its lease. Returns the part that was not live.
 local function move_deadlines(q, chunk, number, set, deadline_of)
-    local moved = {}
-    local rest = take(chunk, number, set, function(lease, part)
-        local at = deadline_of(lease)
-        by(q, at)
-        moved[#moved + 1] = { lease = lease.lease, session = lease.session, at = lease.at, deadline = at,
-            redelivered = lease.redelivered, set = part }
-    end)
-
+    local moved, rest = take(chunk, number, set)
     for _, lease in ipairs(moved) do
+        lease.deadline = deadline_of(lease)
+        by(q, lease.deadline)
+
         local merged = false
         for _, other in ipairs(chunk.leases) do
             if other.lease == lease.lease and other.deadline == lease.deadline and other.session == lease.session then
-                other.set = join(other.set, lease.set)
+                other.set, other.text = join(other.set, lease.set), nil
                 merged = true
                 break
             end
@@ -311,12 +250,8 @@ local function nack_group(q, text, request)
     local c, number, _, set = read_group(text)
     local chunk = not q.detached and get_chunk(q, c)
     if not chunk then return late(q, set) end
-    local parts = {}
-    local rest = take(chunk, number, set, function(lease, part)
-        end_lease(q, c, lease, part)
-        parts[#parts + 1] = part
-    end)
-    for _, part in ipairs(parts) do fail(q, chunk, c, part, q.now, request.min_backoff_ms or -1, number, true) end
+    local ended, rest = end_leases(q, c, chunk, number, set)
+    for _, lease in ipairs(ended) do fail(q, chunk, c, lease.set, q.now, request.min_backoff_ms or -1, number, true) end
     if not rest or not (q.once or q.ordered) then return 'D' end
     -- A nack may be repeated before the next delivery: its answer was lost, or told of a failure after it had been carried out.
     local invalid = {}
@@ -345,7 +280,7 @@ local function nack_by_key(q, request)
     for _, nack in ipairs(nacks) do
         local c, one = nack.c, { lo = nack.index, hi = nack.index, count = 1 }
         local chunk = not q.detached and get_chunk(q, c)
-        if chunk and not take(chunk, nack.number, one, function(lease, part) end_lease(q, c, lease, part) end) then
+        if chunk and end_leases(q, c, chunk, nack.number, one)[1] then
             fail(q, chunk, c, one, q.now, request.min_backoff_ms or -1, nack.number)
         end
     end
@@ -361,12 +296,7 @@ local function release_set(q, chunk, c, set)
 end
 
 local function release(q, chunk, c, number, set)
-    local parts = {}
-    take(chunk, number, set, function(lease, part)
-        end_lease(q, c, lease, part)
-        parts[#parts + 1] = part
-    end)
-    for _, part in ipairs(parts) do release_set(q, chunk, c, part) end
+    for _, lease in ipairs((end_leases(q, c, chunk, number, set))) do release_set(q, chunk, c, lease.set) end
 end
 
 local function release_group(q, text)
@@ -383,12 +313,7 @@ local function defer_group(q, text, request)
     if not chunk then return end
     local times, at = {}, #text - size_of(set) * 8 + 1
     each(set, function(index) times[index], at = struct.unpack('<I8', text, at) end)
-    local parts = {}
-    take(chunk, number, set, function(lease, part)
-        end_lease(q, c, lease, part)
-        parts[#parts + 1] = part
-    end)
-    for _, part in ipairs(parts) do deferring.add(q, chunk, c, part, times) end
+    for _, lease in ipairs((end_leases(q, c, chunk, number, set))) do deferring.add(q, chunk, c, lease.set, times) end
 end
 
 functions.landline_acknowledge = on_queue({ 'groups:list' }, for_each_group(acknowledge_group))
@@ -500,6 +425,5 @@ return {
     could_have_leased = could_have_leased,
     functions = functions,
     read_group = read_group,
-    remember = remember,
     revoke = revoke,
 }
