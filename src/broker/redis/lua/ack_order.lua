@@ -2,11 +2,10 @@
 
 local on_queue = require('arguments').on_queue
 local INFINITE = require('common').INFINITE
-local key_for = require('keys')
 local respond = require('notify').respond
+local first_in_line = require('ordering').first_in_line
 local get_key = require('ordering').get_key
 local EARLY_ACKS = require('queue').EARLY_ACKS
-local PLACE = require('queue').PLACE
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
 local each = require('sets').each
@@ -29,12 +28,7 @@ local function first_unacked(q, ordering_keys, acked)
     local first, chunks = {}, {}
     for k in pairs(ordering_keys) do
         local key = get_key(q, k)
-        local head = key.line > 0 and redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1]
-        first[k] = INFINITE
-        if head then
-            local c, index = struct.unpack(PLACE, head)
-            first[k] = c + index
-        end
+        first[k] = key.line > 0 and first_in_line(q, k) or INFINITE
         for at = 1, #key.out, 2 do chunks[key.out[at]] = get_chunk(q, key.out[at]) end
     end
     for c, chunk in pairs(chunks) do

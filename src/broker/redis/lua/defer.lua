@@ -7,6 +7,7 @@ local bulk = require('common').bulk
 local text_of = require('common').text_of
 local key_for = require('keys')
 local bring_back = require('ordering').bring_back
+local first_in_line = require('ordering').first_in_line
 local get_key = require('ordering').get_key
 local PLACE = require('queue').PLACE
 local by = require('queue').by
@@ -24,7 +25,7 @@ local function defer_key(q, c, index, k, until_ms)
     local retry = need_retry(q, c, index)
     retry.failures, retry.counted = 0, 0
     -- A message that is not the first is leased again in its turn.
-    if redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1] ~= struct.pack(PLACE, c, index) then return end
+    if first_in_line(q, k) ~= c + index then return end
     local key = get_key(q, k)
     key.blocked, key.deferred, key.offered = max(key.blocked, until_ms, 1), true, NONE
     redis.call('ZADD', key_for.blocked_keys(q.key), text_of(key.blocked), k)

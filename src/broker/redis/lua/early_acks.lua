@@ -2,12 +2,11 @@
 -- their reasons.
 
 local INFINITE = require('common').INFINITE
-local key_for = require('keys')
+local first_in_line = require('ordering').first_in_line
 local get_key = require('ordering').get_key
 local keys_in = require('ordering').keys_in
 local ACKED_LATE = require('queue').ACKED_LATE
 local EARLY_ACKS = require('queue').EARLY_ACKS
-local PLACE = require('queue').PLACE
 local by = require('queue').by
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
@@ -90,15 +89,6 @@ local function examine(q, c)
     return { firsts = firsts, acks = acks, removable = {} }
 end
 
--- The sequence of the first message in a key's line, if the leased ones must wait for it.
-local function first_behind_gap(q, k, key)
-    local place = key.gap > 0 and redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1]
-    if not place then return INFINITE end
-
-    local c, index = struct.unpack(PLACE, place)
-    return c + index
-end
-
 -- Removes the early acks that no longer wait for any message, of the keys in `q.unblocked`.
 local function remove_unblocked(q)
     if not next(q.unblocked) then return end
@@ -106,7 +96,8 @@ local function remove_unblocked(q)
     local chunks = {}
     for k in pairs(q.unblocked) do
         local key = get_key(q, k)
-        local limit = first_behind_gap(q, k, key)
+        -- Only after a gap can the line begin before an outstanding message.
+        local limit = key.gap > 0 and first_in_line(q, k) or INFINITE
         for at = 1, #key.out, 2 do
             local c = key.out[at]
             local found = chunks[c] or examine(q, c)

@@ -116,7 +116,7 @@ local function first_outstanding(q, c, acks)
     return first
 end
 
-local function first_in_line(q, k, acks)
+local function first_unacked_in_line(q, k, acks)
     for _, place in ipairs(redis.call('ZRANGE', key_for.line(q.key, k), '0', text_of(acks.in_line[k] or 0))) do
         local c, index = struct.unpack(PLACE, place)
         if not (acks.sets[c] and has(acks.sets[c], index)) and not is_acked_late(q, c + index) then return c + index end
@@ -135,7 +135,7 @@ local function first_unacked(q, k, acks)
     end
 
     -- Only after a gap can the line begin before an outstanding message.
-    if acks.in_line[k] or key.gap > 0 then first = min(first, first_in_line(q, k, acks)) end
+    if acks.in_line[k] or key.gap > 0 then first = min(first, first_unacked_in_line(q, k, acks)) end
     acks.heads[k] = first
     return first
 end

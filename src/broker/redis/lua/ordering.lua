@@ -4,6 +4,7 @@
 -- exactly-once delivery a valid lease goes on instead: the failed message comes again by itself, to anybody, and what is behind
 -- the outstanding ones waits for them.
 
+local INFINITE = require('common').INFINITE
 local NONE = require('common').NONE
 local ZERO = require('common').ZERO
 local bulk = require('common').bulk
@@ -210,6 +211,15 @@ local function flush_keys(q)
     q.keys = {}
 end
 
+-- The sequence, chunk and index of the first message in a key's line. The sequence is INFINITE if there is none.
+local function first_in_line(q, k)
+    local place = redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1]
+    if not place then return INFINITE end
+
+    local c, index = struct.unpack(PLACE, place)
+    return c + index, c, index
+end
+
 -- Whether nothing of the key is outstanding that comes before this message.
 local function is_first(q, k, key, c, index)
     local first, count = key.out[1], key.out[2]
@@ -228,8 +238,8 @@ end
 
 -- Who may have the first message in the line of a key with a gap.
 local function next_owner(q, k, key)
-    local first = redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1]
-    if first and is_first(q, k, key, struct.unpack(PLACE, first)) then return ZERO end
+    local _, c, index = first_in_line(q, k)
+    if c and is_first(q, k, key, c, index) then return ZERO end
     return key.gap == GAP and key.owner or NONE
 end
 
@@ -373,18 +383,17 @@ local function keys_settled(q, c, chunk, set)
 end
 
 local function to_line(q, k, key, c, index)
-    local name, place = key_for.line(q.key, k), struct.pack(PLACE, c, index)
-    key.line = key.line + redis.call('ZADD', name, text_of(c + index), place)
+    key.line = key.line + redis.call('ZADD', key_for.line(q.key, k), text_of(c + index), struct.pack(PLACE, c, index))
     key.dirty = true
     -- It must not wait for the time of a later message.
-    if key.deferred and redis.call('ZRANGE', name, '0', '0')[1] == place then unblock(q, k, key) end
+    if key.deferred and first_in_line(q, k) == c + index then unblock(q, k, key) end
 end
 
 -- Takes a waiting message out of its key's line. The backoff of the first one ends with it.
 local function leave_line(q, k, c, index)
-    local key, name, place = get_key(q, k), key_for.line(q.key, k), struct.pack(PLACE, c, index)
-    if key.blocked > 0 and redis.call('ZRANGE', name, '0', '0')[1] == place then unblock(q, k, key) end
-    key.line = key.line - redis.call('ZREM', name, place)
+    local key = get_key(q, k)
+    if key.blocked > 0 and first_in_line(q, k) == c + index then unblock(q, k, key) end
+    key.line = key.line - redis.call('ZREM', key_for.line(q.key, k), struct.pack(PLACE, c, index))
     if key.gap > 0 then note_unblocked(q, k, key) end
     key_changed(q, k, key)
 end
@@ -457,6 +466,7 @@ end
 return {
     SHARED_GAP = SHARED_GAP,
     bring_back = bring_back,
+    first_in_line = first_in_line,
     flush_keys = flush_keys,
     get_key = get_key,
     is_first = is_first,

@@ -7,6 +7,7 @@ local ZERO = require('common').ZERO
 local text_of = require('common').text_of
 local key_for = require('keys')
 local mask_of = require('masks').mask_of
+local first_in_line = require('ordering').first_in_line
 local get_key = require('ordering').get_key
 local is_first = require('ordering').is_first
 local offsets = require('pick').offsets
@@ -89,7 +90,7 @@ local function with_key_state(q, c, chunk, index, state)
     local k = (state[1] == 'N' or state[1] == 'W') and key_of(q, chunk, index)
     local key = k and get_key(q, k)
     if not key or key.count + key.line == 0 then return state end
-    if state[1] == 'N' and redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1] == struct.pack(PLACE, c, index) then
+    if state[1] == 'N' and first_in_line(q, k) == c + index then
         if key.blocked > 0 then return { 'D', key.blocked, state[3] } end
         if is_first(q, k, key, c, index) then return { 'W', 0, state[3] } end
     end

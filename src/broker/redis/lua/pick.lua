@@ -11,6 +11,7 @@ local mask_of = require('masks').mask_of
 local unmasked = require('masks').unmasked
 local unkeyed = require('notify').unkeyed
 local SHARED_GAP = require('ordering').SHARED_GAP
+local first_in_line = require('ordering').first_in_line
 local get_key = require('ordering').get_key
 local key_changed = require('ordering').key_changed
 local key_start = require('ordering').key_start
@@ -80,10 +81,7 @@ local function is_in_grace(q, pick, seq)
 end
 
 local function is_line_in_grace(q, pick, k)
-    local first = pick.in_grace and redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1]
-    if not first then return false end
-    local c, index = struct.unpack(PLACE, first)
-    return is_in_grace(q, pick, c + index)
+    return pick.in_grace and is_in_grace(q, pick, (first_in_line(q, k)))
 end
 
 -- Notes a member of one of the queue's lists that the session does not take.

@@ -3,13 +3,12 @@
 
 local INFINITE = require('common').INFINITE
 local early_acks = require('early_acks')
-local key_for = require('keys')
 local bring_back = require('ordering').bring_back
+local first_in_line = require('ordering').first_in_line
 local get_key = require('ordering').get_key
 local keys_in = require('ordering').keys_in
 local grace_of = require('outages').grace_of
 local EARLY_ACKS = require('queue').EARLY_ACKS
-local PLACE = require('queue').PLACE
 local end_leases = require('queue').end_leases
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
@@ -42,13 +41,10 @@ end
 
 -- Releases the due leases of a key that follow an unacknowledged message, and returns their number.
 local function release_excused(q, k, sweep)
-    local key, first = get_key(q, k), INFINITE
+    local key = get_key(q, k)
     if key.count + key.line < 2 then return 0 end
-    if key.line > 0 then
-        local c, index = struct.unpack(PLACE, redis.call('ZRANGE', key_for.line(q.key, k), '0', '0')[1])
-        first = c + index
-    end
 
+    local first = key.line > 0 and first_in_line(q, k) or INFINITE
     local excused = {}
     for at = 1, #key.out, 2 do
         local c, marks = key.out[at], {}
