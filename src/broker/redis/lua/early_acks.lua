@@ -18,6 +18,7 @@ local each = require('sets').each
 local from_marks = require('sets').from_marks
 local join = require('sets').join
 local size_of = require('sets').size_of
+local without = require('sets').without
 
 local floor = math.floor
 
@@ -70,23 +71,36 @@ local function renew(q, chunk, lease)
     for _, k in ipairs(flag_keys(q, chunk, lease.set)) do q.unblocked[k] = true end
 end
 
--- For the keys of a chunk: the first message that is not acknowledged, and the early acks.
-local function examine(q, c)
-    local chunk, firsts, acks = get_chunk(q, c), {}, {}
+-- By key, the sequence of a chunk's first outstanding message that is not acknowledged. Leaves out the sequences from `limit` on,
+-- and the set `except`.
+local function first_outstanding(q, c, limit, except)
+    local first, chunk = {}, get_chunk(q, c)
     for _, lease in ipairs(chunk and chunk.leases or {}) do
-        each(lease.set, function(index)
-            local k = key_of(q, chunk, index)
-            if not q.unblocked[k or ''] then return end
+        local left = c + lease.set.lo < limit and lease.session ~= EARLY_ACKS and without(lease.set, except)
+        if left and c + left.lo < limit then
+            each(left, function(index)
+                local k = key_of(q, chunk, index)
+                local is_first = k and c + index < (first[k] or limit)
+                if is_first and not (lease.redelivered and is_acked_late(q, c + index)) then first[k] = c + index end
+            end)
+        end
+    end
+    return first
+end
 
-            if lease.session == EARLY_ACKS then
+-- The indexes of a chunk's early acks, by key.
+local function early_acks_of(q, c)
+    local chunk, acks = get_chunk(q, c), {}
+    for _, lease in ipairs(chunk and chunk.leases or {}) do
+        if lease.session == EARLY_ACKS then
+            each(lease.set, function(index)
+                local k = key_of(q, chunk, index) or ''
                 acks[k] = acks[k] or {}
                 table.insert(acks[k], index)
-            elseif index < (firsts[k] or INFINITE) and not (lease.redelivered and is_acked_late(q, c + index)) then
-                firsts[k] = index
-            end
-        end)
+            end)
+        end
     end
-    return { firsts = firsts, acks = acks, removable = {} }
+    return acks
 end
 
 -- Removes the early acks that no longer wait for any message, of the keys in `q.unblocked`.
@@ -100,11 +114,11 @@ local function remove_unblocked(q)
         local limit = key.gap > 0 and first_in_line(q, k) or INFINITE
         for at = 1, #key.out, 2 do
             local c = key.out[at]
-            local found = chunks[c] or examine(q, c)
+            local found = chunks[c] or { firsts = first_outstanding(q, c, INFINITE), acks = early_acks_of(q, c), removable = {} }
             chunks[c] = found
 
             for _, index in ipairs(found.acks[k] or {}) do
-                found.removable[index] = index < (found.firsts[k] or INFINITE) and c + index < limit or nil
+                found.removable[index] = c + index < (found.firsts[k] or INFINITE) and c + index < limit or nil
             end
             if found.firsts[k] then break end
         end
@@ -117,4 +131,10 @@ local function remove_unblocked(q)
     q.unblocked = {}
 end
 
-return { is_acked_late = is_acked_late, mark = mark, remove_unblocked = remove_unblocked, renew = renew }
+return {
+    first_outstanding = first_outstanding,
+    is_acked_late = is_acked_late,
+    mark = mark,
+    remove_unblocked = remove_unblocked,
+    renew = renew,
+}

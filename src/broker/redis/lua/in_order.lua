@@ -17,7 +17,6 @@ local PLACE = require('queue').PLACE
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
 local live_retry = require('queue').live_retry
-local load_chunks = require('queue').load_chunks
 local load_retries = require('queue').load_retries
 local each = require('sets').each
 local from_marks = require('sets').from_marks
@@ -27,10 +26,9 @@ local sequences_of = require('sets').sequences_of
 local split = require('sets').split
 local without = require('sets').without
 local acknowledge = require('settle').acknowledge
-local chunks_of = require('settle').chunks_of
 local could_have_leased = require('settle').could_have_leased
+local load_groups = require('settle').load_groups
 local read_group = require('settle').read_group
-local advance = require('time').advance
 
 local is_acked_late = early_acks.is_acked_late
 local max = math.max
@@ -97,25 +95,6 @@ local function examine(q, group, acks)
     if group.candidates then acks.last = max(acks.last, group.c + group.candidates.hi) end
 end
 
--- By key, the first outstanding message of a chunk that stays unacknowledged and could precede a candidate.
-local function first_outstanding(q, c, acks)
-    if acks.firsts[c] then return acks.firsts[c] end
-
-    local first, chunk = {}, get_chunk(q, c)
-    for _, lease in ipairs(chunk and chunk.leases or {}) do
-        local left = c + lease.set.lo < acks.last and lease.session ~= EARLY_ACKS and without(lease.set, acks.sets[c])
-        if left and c + left.lo < acks.last then
-            each(left, function(index)
-                local k = key_of(q, chunk, index)
-                local is_first = k and c + index < (first[k] or acks.last)
-                if is_first and not (lease.redelivered and is_acked_late(q, c + index)) then first[k] = c + index end
-            end)
-        end
-    end
-    acks.firsts[c] = first
-    return first
-end
-
 local function first_unacked_in_line(q, k, acks)
     for _, place in ipairs(redis.call('ZRANGE', key_for.line(q.key, k), '0', text_of(acks.in_line[k] or 0))) do
         local c, index = struct.unpack(PLACE, place)
@@ -130,8 +109,11 @@ local function first_unacked(q, k, acks)
 
     local key, first = q.keys[k], INFINITE
     for at = 1, #key.out, 2 do
-        if key.out[at] >= acks.last or first < INFINITE then break end
-        first = first_outstanding(q, key.out[at], acks)[k] or INFINITE
+        local c = key.out[at]
+        if c >= acks.last or first < INFINITE then break end
+
+        acks.firsts[c] = acks.firsts[c] or early_acks.first_outstanding(q, c, acks.last, acks.sets[c])
+        first = acks.firsts[c][k] or INFINITE
     end
 
     -- Only after a gap can the line begin before an outstanding message.
@@ -155,8 +137,7 @@ end
 -- Like `landline_acknowledge`.
 functions.landline_acknowledge_in_order = on_queue({ 'groups:list' }, function(q, request)
     q.used = q.now
-    advance(q)
-    load_chunks(q, chunks_of(request.groups))
+    load_groups(q, request.groups)
 
     -- `sets` has the acks that are not ignored, by chunk, and `in_line` counts those of waiting messages, by key. `last` is the
     -- greatest sequence of a candidate. `firsts` and `heads` are caches.

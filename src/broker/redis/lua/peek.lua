@@ -3,7 +3,6 @@
 
 local on_queue = require('arguments').on_queue
 local MANY_CHUNKS = require('common').MANY_CHUNKS
-local ZERO = require('common').ZERO
 local text_of = require('common').text_of
 local key_for = require('keys')
 local mask_of = require('masks').mask_of
@@ -98,7 +97,7 @@ local function with_key_state(q, c, chunk, index, state)
 end
 
 local function pack_standing(state)
-    local lease = state[4] or { at = 0, lease = 0, session = ZERO }
+    local lease = state[4]
     local began = state[1] == 'L' and struct.pack('<I8I8', lease.at, lease.lease) .. string.sub(lease.session, 5) or ''
     return struct.pack('<c1I8', state[1], state[2]) .. began .. struct.pack('<I2', min(state[3], 65535))
 end

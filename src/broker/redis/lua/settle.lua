@@ -180,18 +180,20 @@ local function acknowledge_group(q, text)
     return acknowledge(q, read_group(text))
 end
 
-local function chunks_of(groups)
+-- Carries out what is due, and reads the chunks of a request's groups.
+local function load_groups(q, groups)
+    advance(q)
+
     local list = {}
     for at = 1, #groups do list[at] = (struct.unpack('<I8', groups[at])) end
-    return list
+    load_chunks(q, list)
 end
 
 -- Returns a function that calls `handle` for each group of a request. Its response lists the outcomes, if `handle` returns any.
 local function for_each_group(handle)
     return function(q, request)
         q.used = q.now
-        advance(q)
-        load_chunks(q, chunks_of(request.groups))
+        load_groups(q, request.groups)
 
         local outcomes = {}
         for at, group in ipairs(request.groups) do outcomes[at] = handle(q, group, request) end
@@ -266,8 +268,7 @@ end
 -- Nacks the messages one at a time, the earliest first. A failure revokes the later leases of its key, so those use no attempt.
 local function nack_by_key(q, request)
     q.used = q.now
-    advance(q)
-    load_chunks(q, chunks_of(request.groups))
+    load_groups(q, request.groups)
 
     local nacks, outcomes = {}, {}
     for at, group in ipairs(request.groups) do
@@ -371,8 +372,7 @@ local function find_live(q, group)
 end
 
 functions.landline_check = on_queue({ 'groups:list' }, function(q, request)
-    advance(q)
-    load_chunks(q, chunks_of(request.groups))
+    load_groups(q, request.groups)
 
     local results = {}
     for _, group in ipairs(request.groups) do
@@ -387,8 +387,7 @@ end)
 -- messages that were unread, and those that were read.
 local function for_unread(change)
     return function(q, request)
-        advance(q)
-        load_chunks(q, chunks_of(request.groups))
+        load_groups(q, request.groups)
 
         local results = {}
         for _, group in ipairs(request.groups) do
@@ -421,9 +420,9 @@ functions.landline_release_unread = on_queue({ 'groups:list' }, for_unread(relea
 
 return {
     acknowledge = acknowledge,
-    chunks_of = chunks_of,
     could_have_leased = could_have_leased,
     functions = functions,
+    load_groups = load_groups,
     read_group = read_group,
     revoke = revoke,
 }
