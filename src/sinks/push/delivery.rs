@@ -41,6 +41,8 @@ use crate::{
 const LEASE_MARGIN: Duration = Duration::from_secs(5);
 /// The task, connection and TLS buffers of one request.
 const REQUEST_BYTES: usize = 32 * 1024;
+/// The backoff of an [excused](Sent::Excused) message, which lets other messages pass. It is the default minimum of a retry policy.
+const EXCUSED_BACKOFF_MS: u64 = 10_000;
 
 /// Why a push failed.
 struct Failed {
@@ -68,6 +70,9 @@ enum Sent {
     Withdrawn,
     /// The node's settings forbid the endpoint. That says nothing about the message, so it must not become a dead letter.
     Denied,
+    /// The endpoint returned an error, and may not know the signing key yet. That must not make a dead letter either. Endpoints
+    /// report an invalid token with all kinds of statuses.
+    Excused,
 }
 
 /// How this node reaches endpoints.
@@ -158,6 +163,7 @@ impl Sink for Endpoint {
             Some(Sent::Withdrawn) => return vec![Verdict::Release],
             Some(Sent::Acknowledged) => Verdict::Ack,
             Some(Sent::Denied) => Verdict::Release,
+            Some(Sent::Excused) => Verdict::Defer { until_ms: self.connector.engine().now_ms() + EXCUSED_BACKOFF_MS },
             None => Verdict::Nack(self.connector.config().nack_backoff()),
         };
         let pushed = matches!(verdict, Verdict::Ack);
@@ -226,6 +232,11 @@ impl Endpoint {
             tracing::warn!(subscription = %name, "pushes fail: {why}");
         } else {
             tracing::debug!(subscription = %name, "a push failed: {why}");
+        }
+
+        let may_dead_letter = entry.subscription.dead_letter_policy.is_some();
+        if status.is_some() && may_dead_letter && self.outside.issuer.is_in_doubt(&entry.subscription).await {
+            return Some(Sent::Excused);
         }
         is_denied.then_some(Sent::Denied)
     }

@@ -106,6 +106,12 @@ impl Issuer {
         Ok(Page { body, max_age_seconds: JWKS_SECONDS })
     }
 
+    /// Whether the subscription's endpoint may reject its token only because it has cached other keys.
+    pub(super) async fn is_in_doubt(&self, subscription: &Subscription) -> bool {
+        subscription.push_config.oidc_token.is_some()
+            && self.keys.current().await.is_ok_and(|keys| keys.is_in_doubt(self.connector.real_time_ms()))
+    }
+
     /// The `Authorization` header of a subscription's pushes; none when it asks for no token.
     ///
     /// # Errors

@@ -3,8 +3,10 @@
 //!
 //! While every node has the same signing secret, new keys are encrypted with it, and the keys in plain text are retired as soon as
 //! receivers allow. When a node without that secret joins, the others store the keys in plain text again, so that it can sign.
+//! If no running node can read them, a new key must sign at once, and the set is [in doubt](KeySet::is_in_doubt).
 
 use std::{
+    ops::Not,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -31,17 +33,19 @@ use crate::{
 
 /// A new key is drawn when the newest is this old; Google's are about as old.
 const ROTATION_MS: u64 = 7 * 86_400_000;
-/// A new key signs only after verifiers had the time to see it: twice what they may remember the key set, see
-/// [`JWKS_SECONDS`].
-const LEAD_MS: u64 = 2 * JWKS_SECONDS * 1000;
+/// Some verifiers remember the key set for this long, whatever [`JWKS_SECONDS`] says.
+const CACHED_MS: u64 = 3_600_000;
+/// A new key signs only after verifiers had the time to see it.
+const LEAD_MS: u64 = 2 * CACHED_MS;
 /// A key stays in the set for this long after its successor took over; its tokens live for an hour.
 const REST_MS: u64 = 86_400_000;
 /// The same for a key that archives have in plain text, once an encrypted key has taken over.
 const EXPOSED_REST_MS: u64 = 3_600_000;
 /// The field of the record that has the encrypted keys.
 const ENCRYPTED: &str = "encrypted";
-/// How long verifiers may remember the key set.
-pub const JWKS_SECONDS: u64 = 3600;
+/// How long verifiers may remember the key set, and so reject a key that had no lead time. Google's Java library subtracts five
+/// minutes, and would fetch the set for every push if nothing remained.
+pub const JWKS_SECONDS: u64 = 600;
 /// How often the record is read again.
 const REFRESH: Duration = Duration::from_secs(300);
 /// Attempts while other nodes write the record.
@@ -57,6 +61,9 @@ struct Stored {
     /// The broker has never had the key in plain text.
     #[serde(skip)]
     is_encrypted: bool,
+    /// When this key was created, verifiers may have cached a set without the key that signs.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    follows_loss: bool,
 }
 
 /// A key that can sign.
@@ -161,7 +168,11 @@ impl Keys {
             let mut merged = merged(&stored, known);
             // The keys of the previous secret are replaced in the same way as those in plain text.
             merged.iter_mut().for_each(|key| key.is_encrypted &= may_encrypt && !is_outdated);
-            let next = rotated(&merged, now_ms, may_encrypt).await?.unwrap_or(merged);
+            let follows_loss = !matches!(expect, Expect::Absent) && shows_loss(&merged, now_ms);
+            let mut next = rotated(&merged, now_ms, may_encrypt).await?.unwrap_or(merged);
+            if follows_loss && let Some(new) = next.last_mut() {
+                new.follows_loss = true;
+            }
             if next == stored {
                 return KeySet::read(&stored);
             }
@@ -220,6 +231,14 @@ fn merged(stored: &[Stored], known: &[Key]) -> Vec<Stored> {
     merged
 }
 
+/// Whether a node that cannot decrypt the record's keys must sign, or has recently published a key of its own in their place. In both
+/// cases, a new key is due.
+fn shows_loss(keys: &[Stored], now_ms: u64) -> bool {
+    keys.last().is_none_or(|newest| {
+        !newest.is_encrypted && now_ms < newest.created_ms + LEAD_MS && keys.iter().any(|key| key.is_encrypted)
+    })
+}
+
 /// What the keys should be now, if it is not what they are.
 async fn rotated(stored: &[Stored], now_ms: u64, may_encrypt: bool) -> Result<Option<Vec<Stored>>, ConnectorError> {
     let replaces = |later: &Stored, key: &Stored| {
@@ -251,7 +270,7 @@ async fn draw(now_ms: u64) -> Result<Stored, ConnectorError> {
         _ => return Err(ConnectorError::Internal("cannot generate a signing key".into())),
     };
     let id: [u8; 20] = rand::random();
-    Ok(Stored { id: hex::encode(id), pkcs8, created_ms: now_ms, is_encrypted: false })
+    Ok(Stored { id: hex::encode(id), pkcs8, created_ms: now_ms, is_encrypted: false, follows_loss: false })
 }
 
 impl KeySet {
@@ -262,6 +281,11 @@ impl KeySet {
     /// The public halves.
     pub fn jwks(&self) -> Jwks<'_> {
         Jwks { keys: self.keys.iter().map(|key| &key.public).collect() }
+    }
+
+    /// Whether verifiers may reject a token only because they have cached other keys.
+    pub fn is_in_doubt(&self, now_ms: u64) -> bool {
+        self.keys.iter().any(|key| key.stored.follows_loss && now_ms < key.stored.created_ms + CACHED_MS)
     }
 
     /// Signs claims: a compact JWT of RFC 7519.
@@ -329,6 +353,24 @@ mod tests {
         let end_ms = start_ms + LEAD_MS + EXPOSED_REST_MS;
         assert!(rotated(&all, end_ms - 1, true).await.unwrap().is_none());
         assert!(rotated(&all, end_ms, true).await.unwrap().unwrap() == all[2..]);
+    }
+
+    #[test]
+    fn a_loss_shows_as_no_key_or_as_a_recent_plain_key_after_an_encrypted_one() {
+        let key =
+            |is_encrypted| Stored { id: String::new(), pkcs8: String::new(), created_ms: 0, is_encrypted, follows_loss: false };
+
+        assert!(shows_loss(&[], 0));
+        assert!(shows_loss(&[key(true), key(false)], LEAD_MS - 1));
+        assert!(!shows_loss(&[key(true), key(false)], LEAD_MS));
+        assert!(!shows_loss(&[key(false), key(true)], 0));
+        assert!(!shows_loss(&[key(false), key(false)], 0));
+    }
+
+    #[tokio::test]
+    async fn the_first_key_of_a_store_is_not_in_doubt() {
+        let connector = Connector::open(crate::broker::embedded::Embedded::memory(), Default::default()).await.unwrap();
+        assert!(!Keys::new(connector.clone()).current().await.unwrap().is_in_doubt(connector.real_time_ms()));
     }
 
     #[tokio::test]

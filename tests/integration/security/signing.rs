@@ -2,8 +2,13 @@
 
 use std::{collections::BTreeSet, fs, process::Command, time::Duration};
 
+use landline::api::proto::pubsub::{
+    DeadLetterPolicy, PushConfig,
+    push_config::{AuthenticationMethod, OidcToken},
+};
 use reqwest::{Client, RequestBuilder, redirect::Policy};
 use serde_json::Value;
+use tokio::time::timeout;
 
 use super::{Security, site::PASSWORD};
 use crate::{
@@ -12,7 +17,8 @@ use crate::{
         keys::GRANT,
         node::{Node, NodeSpec, binary},
         ports,
-        wait::SOON,
+        sink::Sink,
+        wait::{SOON, within},
     },
     for_durable_backends, for_every_backend, for_two_nodes,
 };
@@ -23,7 +29,11 @@ for_every_backend!(
     a_new_secret_waits_for_every_node_and_for_what_clients_have_cached,
 );
 for_two_nodes!(a_node_that_joins_without_the_secret_locks_nobody_out);
-for_durable_backends!(tokens_from_a_run_without_the_secret_get_their_hour, a_replaced_secret_keeps_the_cached_push_keys);
+for_durable_backends!(
+    tokens_from_a_run_without_the_secret_get_their_hour,
+    a_replaced_secret_keeps_the_cached_push_keys,
+    a_lost_secret_causes_no_dead_letters
+);
 
 const FILE: &str = "signing-secret.key";
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -244,4 +254,53 @@ async fn a_replaced_secret_keeps_the_cached_push_keys(backend: Backend) {
         eventually("a second push key", SOON, async || push_keys(node).await.len() == 2).await;
         assert!(push_keys(node).await.is_superset(&cached));
     }
+}
+
+/// Ends the backoff before the next push, but no lease. Returns the push's delivery attempt.
+async fn next_attempt(fixture: &Fixture, sink: &Sink) -> u64 {
+    for _ in 0..50 {
+        if let Ok(pushed) = timeout(Duration::from_millis(500), sink.next()).await {
+            return pushed.json()["deliveryAttempt"].as_u64().unwrap();
+        }
+        fixture.advance(Duration::from_secs(10)).await;
+    }
+    sink.next().await.json()["deliveryAttempt"].as_u64().unwrap()
+}
+
+async fn a_lost_secret_causes_no_dead_letters(backend: Backend) {
+    let (file, sink) = (tempfile::NamedTempFile::new().unwrap(), Sink::start().await);
+    fs::write(&file, SECRET).unwrap();
+    let mut fixture = Fixture::start_held(backend, &[("SIGNING_SECRET_FILE", file.path().to_str().unwrap())]).await;
+    let cached = push_keys(&fixture.nodes[0]).await;
+
+    for node in &mut fixture.nodes {
+        node.terminate();
+        node.wait(SOON).expect("the node stops");
+    }
+    fixture.lapse(Duration::from_secs(10)).await;
+    fs::write(&file, SECRET.to_uppercase()).unwrap();
+    fixture.nodes.iter_mut().for_each(Node::restart);
+    assert!(push_keys(&fixture.nodes[0]).await.is_disjoint(&cached));
+
+    let api = fixture.api().await;
+    let dead_letter_topic = api.create_topic("dead").await;
+    let token = OidcToken { service_account_email: "push@p1.example".into(), ..Default::default() };
+    let authentication_method = Some(AuthenticationMethod::OidcToken(token));
+    let (topic, _) = api
+        .pair_with(|subscription| {
+            subscription.ack_deadline_seconds = 600;
+            subscription.dead_letter_policy = Some(DeadLetterPolicy { dead_letter_topic, max_delivery_attempts: 5 });
+            subscription.push_config =
+                Some(PushConfig { push_endpoint: sink.url("/"), authentication_method, ..Default::default() });
+        })
+        .await;
+
+    sink.answer_all(401);
+    api.publish_texts(&topic, &["a"]).await;
+    for _ in 0..3 {
+        assert_eq!(next_attempt(&fixture, &sink).await, 1);
+    }
+
+    fixture.advance(60 * MINUTE).await;
+    within(SOON, "failures to count again", async { while next_attempt(&fixture, &sink).await < 3 {} }).await;
 }
