@@ -11,7 +11,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use rand::TryRngCore;
 
-pub(crate) use self::{file::SigningSecret, keyring::Keyring, seal::Seal, signing::Signing};
+pub(crate) use self::{
+    file::{SigningId, SigningSecret},
+    keyring::Keyring,
+    seal::Seal,
+    signing::Signing,
+};
 use super::{
     ConnectorError,
     cluster::records::{self, ABSENT, SECRET},

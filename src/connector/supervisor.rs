@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::role::{Placement, Role};
-use super::cluster::membership::Membership;
+use super::{cluster::membership::Membership, secret::SigningId};
 use crate::{broker::Engine, util::supervision::supervise};
 
 /// Dropping the supervisor aborts the tasks that it has spawned.
@@ -25,7 +25,7 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new(broker: Arc<dyn Engine>, signing_id: Option<String>) -> Self {
+    pub fn new(broker: Arc<dyn Engine>, signing_id: Option<SigningId>) -> Self {
         let mut membership = Membership::new(broker.clone());
         if let Some(id) = signing_id {
             membership.instance.add_signing_id(&id);

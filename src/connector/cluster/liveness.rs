@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::records;
 use crate::{
     broker::{Engine, EngineError, Record, common::older_nodes::VERSION_MARK},
+    connector::secret::SigningId,
     util::held_clock,
 };
 
@@ -23,6 +24,8 @@ const RENEWAL_POLL: Duration = Duration::from_millis(100);
 const PULSE_MARK: &str = "+pulse";
 /// Precedes the ID of the node's signing secret.
 const SIGNING_MARK: &str = "+s";
+/// Precedes the ID of the secret that this one has replaced.
+const REPLACED_MARK: &str = "+r";
 
 /// A role that a node announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,14 +54,24 @@ impl Instance {
         Self(format!("{:016x}{VERSION_MARK}{}{PULSE_MARK}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
     }
 
-    pub(in crate::connector) fn add_signing_id(&mut self, id: &str) {
-        self.0 = self.0.replacen(VERSION_MARK, &format!("{SIGNING_MARK}{id}{VERSION_MARK}"), 1);
+    pub(in crate::connector) fn add_signing_id(&mut self, id: &SigningId) {
+        let replaced = id.previous.as_ref().map(|previous| format!("{REPLACED_MARK}{previous}")).unwrap_or_default();
+        self.0 = self.0.replacen(VERSION_MARK, &format!("{replaced}{SIGNING_MARK}{}{VERSION_MARK}", id.current), 1);
     }
 
     /// Empty if the node has no signing secret.
     pub(in crate::connector) fn signing_id(&self) -> &str {
+        self.marked(SIGNING_MARK)
+    }
+
+    /// Whether the node can decrypt the push keys with the secret of this ID.
+    pub(in crate::connector) fn has_secret(&self, id: &str) -> bool {
+        self.signing_id() == id || self.marked(REPLACED_MARK) == id
+    }
+
+    fn marked(&self, mark: &str) -> &str {
         let unversioned = self.0.split(VERSION_MARK).next().unwrap_or_default();
-        unversioned.split_once(SIGNING_MARK).map_or("", |(_, id)| id)
+        unversioned.split_once(mark).and_then(|(_, rest)| rest.split('+').next()).unwrap_or_default()
     }
 
     pub(super) fn record_name(&self, function: Function) -> String {

@@ -19,6 +19,12 @@ pub(crate) struct SigningSecret {
     previous: Option<Box<Self>>,
 }
 
+/// Lets nodes compare their secrets.
+pub(crate) struct SigningId {
+    pub current: String,
+    pub previous: Option<String>,
+}
+
 impl SigningSecret {
     /// The error does not quote the file.
     pub fn read(path: &Path) -> Result<Self, String> {
@@ -42,14 +48,14 @@ impl SigningSecret {
         Ok(Self { key: key(secret), previous })
     }
 
-    /// The secret that this one has replaced, from the file's second line. It only decrypts push keys.
+    /// The secret that this one has replaced, from the file's second line. It serves only the push keys.
     pub fn previous(&self) -> Option<&Self> {
         self.previous.as_deref()
     }
 
-    /// Lets nodes compare their secrets.
-    pub fn id(&self) -> String {
-        hex::encode(&self.derive("id").as_ref()[..8])
+    pub fn id(&self) -> SigningId {
+        let id_of = |secret: &Self| hex::encode(&secret.derive("id").as_ref()[..8]);
+        SigningId { current: id_of(self), previous: self.previous().map(id_of) }
     }
 
     pub fn token_key(&self) -> hmac::Key {

@@ -4,7 +4,7 @@
 //! name of its heartbeat, and the record of the cluster secret says since when all nodes have had the same ID. Archives have that
 //! record, so a restore with the same file starts no new hour of waiting.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use crate::{
     connector::{
         ConnectorError,
         cluster::{
-            liveness,
+            liveness::{self, Instance},
             membership::Membership,
             pulse,
             records::{self, ABSENT, SECRET},
@@ -67,7 +67,7 @@ impl Signing {
             return Ok(None);
         };
 
-        let id = secret.id();
+        let id = secret.id().current;
         let follows_other = pulse::last_signing_id(broker.as_ref()).await?.is_some_and(|last| last != id);
         let signing = Arc::new(Self {
             secret,
@@ -107,10 +107,17 @@ impl Signing {
         self.since_ms.lock().is_none()
     }
 
-    /// Asks the broker whether every node has the secret, so that all nodes get the same result.
-    pub async fn is_shared(&self) -> Result<bool, EngineError> {
+    /// The secret to encrypt the push keys with. While a new secret reaches the nodes one by one, that is still `used`, the one
+    /// that has encrypted them. It asks the broker, so that all nodes get the same result.
+    pub async fn for_push_keys<'a>(&'a self, used: Option<&'a SigningSecret>) -> Result<Option<&'a SigningSecret>, EngineError> {
         let found = self.broker.get(Kind::System, SECRET).await?;
-        Ok(found.as_ref().and_then(shared_in).is_some_and(|shared| shared.id == self.id))
+        if found.as_ref().and_then(shared_in).is_some_and(|shared| shared.id == self.id) {
+            return Ok(Some(&self.secret));
+        }
+
+        let Some(used) = used else { return Ok(None) };
+        let (id, nodes) = (used.id().current, self.live_nodes().await?);
+        Ok(nodes.iter().all(|node| node.has_secret(&id)).then_some(used))
     }
 
     /// A new installation has no earlier tokens to wait for.
@@ -169,12 +176,15 @@ impl Signing {
     }
 
     async fn is_on_every_node(&self) -> Result<bool, EngineError> {
-        if !self.broker.capabilities().multiple_nodes {
-            return Ok(true);
-        }
+        Ok(self.live_nodes().await?.iter().all(|node| node.signing_id() == self.id))
+    }
 
-        let (live, _) = liveness::read_live_and_vanished(self.broker.as_ref()).await?;
-        Ok(live.iter().all(|node| node.signing_id() == self.id))
+    /// Empty on a broker that has only this node.
+    async fn live_nodes(&self) -> Result<BTreeSet<Instance>, EngineError> {
+        if !self.broker.capabilities().multiple_nodes {
+            return Ok(BTreeSet::new());
+        }
+        Ok(liveness::read_live_and_vanished(self.broker.as_ref()).await?.0)
     }
 }
 
@@ -193,7 +203,7 @@ mod tests {
         let shared = shared_in(&found).unwrap();
 
         let secret = SigningSecret::parse(&"s".repeat(32)).unwrap();
-        assert_eq!((shared.id, shared.since_ms), (secret.id(), 1_700_000_000_000));
+        assert_eq!((shared.id, shared.since_ms), (secret.id().current, 1_700_000_000_000));
         assert_eq!(Secret::read(&found).unwrap(), Secret([7; 32]));
     }
 }

@@ -2,7 +2,8 @@
 //! answers for those of the others. If the broker loses keys, the nodes that know them add them again: receivers have cached them.
 //!
 //! While every node has the same signing secret, new keys are encrypted with it, and the keys in plain text are retired as soon as
-//! receivers allow. When a node without that secret joins, the others store the keys in plain text again, so that it can sign.
+//! receivers allow. So are those of a replaced secret, which stay encrypted meanwhile.
+//! When a node without that secret joins, the others store the keys in plain text again, so that it can sign.
 //! If no running node can read them, a new key must sign at once, and the set is [in doubt](KeySet::is_in_doubt).
 
 use std::{
@@ -39,7 +40,7 @@ const CACHED_MS: u64 = 3_600_000;
 const LEAD_MS: u64 = 2 * CACHED_MS;
 /// A key stays in the set for this long after its successor took over; its tokens live for an hour.
 const REST_MS: u64 = 86_400_000;
-/// The same for a key that archives have in plain text, once an encrypted key has taken over.
+/// The same for a key that archives may reveal, once a protected key has taken over.
 const EXPOSED_REST_MS: u64 = 3_600_000;
 /// The field of the record that has the encrypted keys.
 const ENCRYPTED: &str = "encrypted";
@@ -61,9 +62,19 @@ struct Stored {
     /// The broker has never had the key in plain text.
     #[serde(skip)]
     is_encrypted: bool,
+    /// Archives have the key under a secret that has since been replaced.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    is_outdated: bool,
     /// When this key was created, verifiers may have cached a set without the key that signs.
     #[serde(default, skip_serializing_if = "Not::not")]
     follows_loss: bool,
+}
+
+impl Stored {
+    /// Whether only the current secret reveals the key.
+    fn is_protected(&self) -> bool {
+        self.is_encrypted && !self.is_outdated
+    }
 }
 
 /// A key that can sign.
@@ -154,20 +165,26 @@ impl Keys {
 
     async fn load(&self, known: &[Key]) -> Result<KeySet, ConnectorError> {
         let broker = self.connector.engine();
+        let own = self.connector.signing.as_ref().map(|signing| &signing.secret);
         for _ in 0..TRIES {
             let now_ms = self.connector.real_time_ms();
-            let ((stored, is_outdated), expect) = match broker.get(Kind::System, PUSH_KEYS).await? {
-                Some(found) => (self.decode(&found)?, Expect::Version(found.version)),
-                None => ((Vec::new(), false), Expect::Absent),
+            let ((stored, used), expect) = match broker.get(Kind::System, PUSH_KEYS).await? {
+                Some(found) => (decode(&found, own)?, Expect::Version(found.version)),
+                None => ((Vec::new(), None), Expect::Absent),
             };
-            let may_encrypt = match &self.connector.signing {
-                Some(signing) => signing.is_shared().await?,
-                None => false,
+            let secret = match &self.connector.signing {
+                Some(signing) => signing.for_push_keys(used).await?,
+                None => None,
             };
+            let may_encrypt = secret.is_some();
+            let is_replaced = used.zip(secret).is_some_and(|(used, secret)| used.id().current != secret.id().current);
 
             let mut merged = merged(&stored, known);
-            // The keys of the previous secret are replaced in the same way as those in plain text.
-            merged.iter_mut().for_each(|key| key.is_encrypted &= may_encrypt && !is_outdated);
+            for key in &mut merged {
+                key.is_encrypted &= may_encrypt;
+                key.is_outdated = key.is_encrypted && (key.is_outdated || is_replaced);
+            }
+
             let follows_loss = !matches!(expect, Expect::Absent) && shows_loss(&merged, now_ms);
             let mut next = rotated(&merged, now_ms, may_encrypt).await?.unwrap_or(merged);
             if follows_loss && let Some(new) = next.last_mut() {
@@ -177,7 +194,7 @@ impl Keys {
                 return KeySet::read(&stored);
             }
 
-            match broker.change(self.change(&stored, &next, expect).await?).await {
+            match broker.change(self.change(&stored, &next, expect, secret.or(own)).await?).await {
                 Ok(_) => return KeySet::read(&next),
                 // Another node was first.
                 Err(EngineError::Conflict(_)) => {}
@@ -189,38 +206,45 @@ impl Keys {
         Err(ConnectorError::Contended)
     }
 
-    /// The keys that this node can read, oldest first, and whether the previous secret has encrypted them.
-    fn decode(&self, found: &Record) -> Result<(Vec<Stored>, bool), ConnectorError> {
-        let decrypt = |secret: &SigningSecret| -> Option<Vec<Stored>> {
-            let encrypted = STANDARD.decode(record::field::<String>(found, ENCRYPTED)?).ok()?;
-            serde_json::from_slice(&secret.decrypt(&encrypted)?).ok()
-        };
-        let secret = self.connector.signing.as_ref().map(|signing| &signing.secret);
-        let current = secret.and_then(decrypt);
-        let outdated = secret.and_then(SigningSecret::previous).filter(|_| current.is_none()).and_then(decrypt);
-        let is_outdated = outdated.is_some();
-
-        let mut keys: Vec<Stored> = record::decode(found)?;
-        keys.extend(current.or(outdated).into_iter().flatten().map(|key| Stored { is_encrypted: true, ..key }));
-        keys.sort_by_key(|key| key.created_ms);
-        Ok((keys, is_outdated))
-    }
-
     /// Keeps keys that another secret has encrypted, unless this node has encrypted keys of its own.
-    async fn change(&self, stored: &[Stored], next: &[Stored], expect: Expect) -> Result<Change, ConnectorError> {
+    async fn change(
+        &self,
+        stored: &[Stored],
+        next: &[Stored],
+        expect: Expect,
+        secret: Option<&SigningSecret>,
+    ) -> Result<Change, ConnectorError> {
         let (encrypted, plain): (Vec<&Stored>, Vec<&Stored>) = next.iter().partition(|key| key.is_encrypted);
         let change = Change::new(Kind::System, PUSH_KEYS.to_owned(), expect, Some(record::encode(&plain)?), Effect::None);
         let mut change = record::preserve_unknown_fields::<Vec<Stored>>(self.connector.engine().as_ref(), change).await?;
 
-        if let (Some(signing), Some(body)) = (&self.connector.signing, &mut change.body)
+        if let (Some(secret), Some(body)) = (secret, &mut change.body)
             && stored.iter().chain(next).any(|key| key.is_encrypted)
         {
-            let field = serde_json::to_vec(&encrypted).ok().and_then(|json| signing.secret.encrypt(json).ok());
+            let field = serde_json::to_vec(&encrypted).ok().and_then(|json| secret.encrypt(json).ok());
             let field = field.ok_or_else(|| ConnectorError::Internal("cannot encrypt the signing keys".into()))?;
             *body = record::with_field(body, ENCRYPTED, &STANDARD.encode(field))?;
         }
         Ok(change)
     }
+}
+
+/// The keys that a node with the secret `own` can read, oldest first, and the secret that has encrypted any of them.
+fn decode<'a>(
+    found: &Record,
+    own: Option<&'a SigningSecret>,
+) -> Result<(Vec<Stored>, Option<&'a SigningSecret>), ConnectorError> {
+    let decrypt = |secret: &'a SigningSecret| {
+        let encrypted = STANDARD.decode(record::field::<String>(found, ENCRYPTED)?).ok()?;
+        let keys: Vec<Stored> = serde_json::from_slice(&secret.decrypt(&encrypted)?).ok()?;
+        (!keys.is_empty()).then_some((keys, secret))
+    };
+    let (encrypted, used) = own.into_iter().chain(own.and_then(SigningSecret::previous)).find_map(decrypt).unzip();
+
+    let mut keys: Vec<Stored> = record::decode(found)?;
+    keys.extend(encrypted.into_iter().flatten().map(|key| Stored { is_encrypted: true, ..key }));
+    keys.sort_by_key(|key| key.created_ms);
+    Ok((keys, used))
 }
 
 /// The stored keys and those that only this node knows, oldest first.
@@ -242,13 +266,13 @@ fn shows_loss(keys: &[Stored], now_ms: u64) -> bool {
 /// What the keys should be now, if it is not what they are.
 async fn rotated(stored: &[Stored], now_ms: u64, may_encrypt: bool) -> Result<Option<Vec<Stored>>, ConnectorError> {
     let replaces = |later: &Stored, key: &Stored| {
-        let rest_ms = if later.is_encrypted && !key.is_encrypted { EXPOSED_REST_MS } else { REST_MS };
+        let rest_ms = if later.is_protected() && !key.is_protected() { EXPOSED_REST_MS } else { REST_MS };
         now_ms >= later.created_ms + LEAD_MS + rest_ms
     };
     let is_over = |at: usize| stored[at + 1..].iter().any(|later| replaces(later, &stored[at]));
     let mut next: Vec<_> = (0..stored.len()).filter(|at| !is_over(*at)).map(|at| stored[at].clone()).collect();
     let due =
-        stored.last().is_none_or(|newest| now_ms >= newest.created_ms + ROTATION_MS || (may_encrypt && !newest.is_encrypted));
+        stored.last().is_none_or(|newest| now_ms >= newest.created_ms + ROTATION_MS || (may_encrypt && !newest.is_protected()));
     if due {
         // It must sort last, also if another node's clock is ahead.
         let created_ms = stored.last().map_or(now_ms, |newest| now_ms.max(newest.created_ms + 1));
@@ -270,7 +294,7 @@ async fn draw(now_ms: u64) -> Result<Stored, ConnectorError> {
         _ => return Err(ConnectorError::Internal("cannot generate a signing key".into())),
     };
     let id: [u8; 20] = rand::random();
-    Ok(Stored { id: hex::encode(id), pkcs8, created_ms: now_ms, is_encrypted: false, follows_loss: false })
+    Ok(Stored { id: hex::encode(id), pkcs8, created_ms: now_ms, is_encrypted: false, is_outdated: false, follows_loss: false })
 }
 
 impl KeySet {
@@ -355,10 +379,27 @@ mod tests {
         assert!(rotated(&all, end_ms, true).await.unwrap().unwrap() == all[2..]);
     }
 
+    #[tokio::test]
+    async fn a_key_of_a_replaced_secret_is_retired_like_one_in_plain_text() {
+        let outdated = Stored { is_encrypted: true, is_outdated: true, ..draw(0).await.unwrap() };
+        let both = rotated(&[outdated], DAY_MS, true).await.unwrap().unwrap();
+        assert_eq!(both.iter().map(Stored::is_protected).collect::<Vec<_>>(), [false, true]);
+
+        let end_ms = DAY_MS + LEAD_MS + EXPOSED_REST_MS;
+        assert!(rotated(&both, end_ms - 1, true).await.unwrap().is_none());
+        assert!(rotated(&both, end_ms, true).await.unwrap().unwrap() == both[1..]);
+    }
+
     #[test]
     fn a_loss_shows_as_no_key_or_as_a_recent_plain_key_after_an_encrypted_one() {
-        let key =
-            |is_encrypted| Stored { id: String::new(), pkcs8: String::new(), created_ms: 0, is_encrypted, follows_loss: false };
+        let key = |is_encrypted| Stored {
+            id: String::new(),
+            pkcs8: String::new(),
+            created_ms: 0,
+            is_encrypted,
+            is_outdated: false,
+            follows_loss: false,
+        };
 
         assert!(shows_loss(&[], 0));
         assert!(shows_loss(&[key(true), key(false)], LEAD_MS - 1));

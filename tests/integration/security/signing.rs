@@ -249,6 +249,10 @@ async fn a_replaced_secret_keeps_the_cached_push_keys(backend: Backend) {
     fs::write(site.security.path(FILE), format!("{}\n{SECRET}\n", SECRET.to_uppercase())).unwrap();
     for node in 0..site.fixture.nodes.len() {
         site.restart_with_current_file(node).await;
+        assert!(push_keys(&site.fixture.nodes[node]).await.is_superset(&cached));
+
+        let (copy, _) = site.copy(&format!("copy-{node}"), false);
+        assert!(push_keys(&copy).await.is_disjoint(&cached), "a backup has the earlier keys in plain text");
     }
     for node in &site.fixture.nodes {
         eventually("a second push key", SOON, async || push_keys(node).await.len() == 2).await;
