@@ -40,7 +40,7 @@ impl View {
         match &self.keys.file.default_key {
             Some(name) if next.default_key.is_some() && self.has_other_default_than(name) => {}
             Some(name) if self.newest_shared(name).is_some() => next.default_key = Some(name.clone()),
-            None if self.agreed_default_key().is_none() && !self.has_any_other_default() => next.default_key = None,
+            None if self.keys.file.allows_plain_text && !self.has_any_other_default() => next.default_key = None,
             _ => {}
         }
         next

@@ -147,11 +147,10 @@ impl View {
         self.keys.file.default_key.as_deref().or_else(|| of_others()?.default_key.as_deref()).or(self.agreed_default_key())
     }
 
-    /// The last default key that every node had, unless this node's file explicitly has none. Until the first message is encrypted,
-    /// it applies only while every node has the key, because a node that was stopped may never have had it.
+    /// The last default key that every node had, unless this node's file explicitly has none. A node that never had the key
+    /// looks like one that has lost its file, so both reject publishes, even before the first encrypted message.
     pub fn agreed_default_key(&self) -> Option<&str> {
-        let name = self.history.default_key.as_deref().filter(|_| !self.keys.file.allows_plain_text)?;
-        (self.agreement.excludes_older_releases || self.newest_shared(name).is_some()).then_some(name)
+        self.history.default_key.as_deref().filter(|_| !self.keys.file.allows_plain_text)
     }
 
     pub fn has_any_other_default(&self) -> bool {

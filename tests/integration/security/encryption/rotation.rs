@@ -31,7 +31,7 @@ for_every_backend!(
 for_durable_backends!(
     only_an_explicit_setting_ends_the_default_key,
     a_node_that_missed_the_rotation_rejects_publishes,
-    a_default_key_can_be_withdrawn_before_anything_is_encrypted
+    a_default_key_binds_before_anything_is_encrypted
 );
 for_two_nodes!(destroy_fails_until_every_node_uses_a_later_version, a_new_default_key_causes_no_plain_text);
 for_one_backend!(a_file_that_lacks_the_nodes_version_is_not_changed);
@@ -230,12 +230,15 @@ async fn a_node_that_missed_the_rotation_rejects_publishes(backend: Backend) {
     assert_rejected(&api, &topic).await;
 }
 
-async fn a_default_key_can_be_withdrawn_before_anything_is_encrypted(backend: Backend) {
+async fn a_default_key_binds_before_anything_is_encrypted(backend: Backend) {
     let mut site = Site::start(backend, &Keys::one().by_default(KEY), &[]).await;
     let api = site.fixture.api().await;
 
     let api = site.restart(&Keys::default(), &api).await;
     let (topic, subscription) = api.pair().await;
+    assert_rejected(&api, &topic).await;
+
+    site.load(&Keys::default().by_default("none")).await;
     api.publish_texts(&topic, &[PUBLIC]).await;
     assert_eq!(api.take(&subscription).await.text(), PUBLIC);
 }
