@@ -44,6 +44,8 @@ pub(crate) enum ResetError {
     Target(#[from] TargetError),
     #[error("{}", failure.about(&format!("projects/{project}")))]
     Request { project: String, failure: Failure },
+    #[error("nothing was deleted, because {}; first delete or detach those subscriptions", .0.join(", and "))]
+    OrphanedSubscriptions(Vec<String>),
 }
 
 /// Deletes subscriptions, snapshots, topics and schemas.
@@ -67,6 +69,12 @@ pub(crate) fn run(reset: &Reset) -> Result<Conclusion, CommandError> {
         let snapshots: Vec<_> = snapshots.iter().filter_map(|item| item["name"].as_str()).collect();
         let plan = Plan::make(&Document::default(), &caller, std::slice::from_ref(&reset.project)).await;
         let plan = plan.map_err(|(_, failure)| wrong(failure))?;
+
+        let orphaned = plan.orphaned_subscriptions(&caller).await.map_err(wrong)?;
+        if !orphaned.is_empty() {
+            return Err(ResetError::OrphanedSubscriptions(orphaned).into());
+        }
+
         let names = snapshots.iter().copied().chain(plan.steps.iter().map(|step| step.name.as_str()));
         let text: String = names.map(|name| format!("- {name}\n")).collect();
         let mut out = std::io::stdout().lock();

@@ -33,6 +33,7 @@ for_one_backend!(
     a_mirror_outlives_its_destination,
     a_mirror_of_what_is_not_there_says_so,
     a_project_is_emptied_only_when_that_is_said,
+    reset_stops_at_a_topic_that_another_project_reads,
 );
 
 /// A running mirror.
@@ -315,4 +316,22 @@ async fn a_project_is_emptied_only_when_that_is_said(backend: Backend) {
     assert!(api.get_topic(&topic).await.is_err() && api.get_subscription(&subscription).await.is_err());
     assert_eq!(reset(&["--yes"]), (Some(0), String::new()));
     other.get_topic(&kept).await.unwrap();
+}
+
+async fn reset_stops_at_a_topic_that_another_project_reads(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let (api, other) = (server.api().await, server.api().await);
+    let (topic, own) = api.pair().await;
+    let foreign = other.create_subscription("reader", &topic).await;
+
+    let address = server.nodes[0].address.to_string();
+    let reset = || Command::new(binary()).args(["reset", &api.project, "--endpoint", &address, "--yes"]).output().unwrap();
+    let output = reset();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && error.contains(&foreign) && !error.contains(&own), "{error}");
+    assert_eq!(api.get_subscription(&own).await.unwrap().topic, topic);
+
+    other.delete_subscription(&foreign).await;
+    assert!(reset().status.success());
+    assert!(api.get_topic(&topic).await.is_err());
 }
