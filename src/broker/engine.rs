@@ -8,6 +8,8 @@ pub(crate) mod counting;
 pub(crate) mod cutoff;
 pub(crate) mod deduplication;
 pub(crate) mod error;
+#[cfg(test)]
+pub(crate) mod forwarding;
 pub(crate) mod holders;
 pub(crate) mod inspection;
 pub(crate) mod leasing;
