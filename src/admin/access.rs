@@ -10,7 +10,7 @@ use super::{Admin, http::response::Failure};
 use crate::{
     audit::{AuditLog, Record, method, serving},
     auth::{ACT_AS, AccessError, AdmissionError, Caller, Cost, Guard, Requester, TokenError, jwt},
-    connector::{Connector, ConnectorError, key_uses::KeyHold, operations::decode::Decoded, replay::Redriver},
+    connector::{Connector, ConnectorError, key_uses::KeyInUse, operations::decode::Decoded, replay::Redriver},
     model::{
         EncodedMessage, SubscriptionName, TopicName,
         access::{AccessPolicy, Permission, PermissionSet},
@@ -98,9 +98,9 @@ impl Access {
     }
 
     /// Keeps the caller's key in use during a long request.
-    pub(crate) fn hold_key(&self) -> Option<KeyHold> {
+    pub(crate) fn use_key(&self) -> Option<KeyInUse> {
         let Self::Principal(guard, caller) = self else { return None };
-        guard.hold_key(caller)
+        guard.use_key(caller)
     }
 
     pub fn require_admin(&self) -> Result<(), Failure> {

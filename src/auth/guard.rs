@@ -17,7 +17,7 @@ use super::{
 use crate::{
     audit::Record,
     broker::Event,
-    connector::{Connector, ConnectorError, CustomRoles, key_uses::KeyHold},
+    connector::{Connector, ConnectorError, CustomRoles, key_uses::KeyInUse},
     model::{
         NameError,
         access::{Binding, Permission, PermissionSet},
@@ -206,9 +206,9 @@ impl Guard {
         self.authenticator.check_key(caller).map_err(AccessError::Unauthenticated)
     }
 
-    /// See [`Authenticator::hold_key`].
-    pub(crate) fn hold_key(&self, caller: &Caller) -> Option<KeyHold> {
-        self.authenticator.hold_key(caller)
+    /// See [`Authenticator::use_key`].
+    pub(crate) fn use_key(&self, caller: &Caller) -> Option<KeyInUse> {
+        self.authenticator.use_key(caller)
     }
 
     /// Everything a caller may do with a resource.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Authenticator, Caller, review::Key};
-use crate::connector::{Connector, ConnectorError, key_uses::KeyHold, operations::key_ledger::KeyLedger};
+use crate::connector::{Connector, ConnectorError, key_uses::KeyInUse, operations::key_ledger::KeyLedger};
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeyUsage {
@@ -39,8 +39,8 @@ impl Authenticator {
     }
 
     /// For a stream, which uses its key without sending it again.
-    pub(crate) fn hold_key(&self, caller: &Caller) -> Option<KeyHold> {
-        caller.key_id.as_ref().map(|id| self.key_uses.hold(id))
+    pub(crate) fn use_key(&self, caller: &Caller) -> Option<KeyInUse> {
+        caller.key_id.as_ref().map(|id| self.key_uses.begin(id))
     }
 
     /// Starts to share the uses of keys with the other nodes. Call it before the node serves.

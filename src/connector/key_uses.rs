@@ -23,9 +23,9 @@ pub(super) fn now() -> u64 {
 pub(crate) struct KeyUses(RwLock<HashMap<String, Arc<AtomicU64>>>);
 
 /// A key is in use for as long as this exists, even if its stream is idle.
-pub(crate) struct KeyHold(Arc<AtomicU64>);
+pub(crate) struct KeyInUse(Arc<AtomicU64>);
 
-impl Drop for KeyHold {
+impl Drop for KeyInUse {
     fn drop(&mut self) {
         self.0.fetch_max(now(), Relaxed);
     }
@@ -35,12 +35,12 @@ impl KeyUses {
     pub fn note(&self, id: &str) {
         let is_known = self.0.read().get(id).map(|last| last.fetch_max(now(), Relaxed)).is_some();
         if !is_known {
-            drop(self.hold(id));
+            drop(self.begin(id));
         }
     }
 
-    pub fn hold(&self, id: &str) -> KeyHold {
-        KeyHold(self.0.write().entry(id.to_owned()).or_default().clone())
+    pub fn begin(&self, id: &str) -> KeyInUse {
+        KeyInUse(self.0.write().entry(id.to_owned()).or_default().clone())
     }
 
     pub(super) fn report(&self) -> LastUses {
@@ -54,12 +54,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_in_use_until_its_hold_ends() {
+    fn a_key_is_in_use_until_its_key_ends() {
         let (uses, began) = (KeyUses::default(), now());
-        let hold = uses.hold("key");
+        let in_use = uses.begin("key");
         assert!(uses.report()["key"] >= began);
 
-        drop(hold);
+        drop(in_use);
         assert!(uses.report()["key"] >= began);
         uses.0.read()["key"].store(1, Relaxed);
         assert_eq!(uses.report()["key"], 1);

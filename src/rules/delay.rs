@@ -1,14 +1,14 @@
 //! Delayed delivery: when a message is due, and what a subscription remembers about the messages that it has delayed.
 
 mod bounds;
-mod holds;
+mod key_waits;
 mod purges;
 mod replay;
 mod time;
 mod timetable;
 
 pub use self::{
-    holds::{Due, Hold},
+    key_waits::{Due, KeyWait},
     purges::Exemptions,
     replay::{Intent, Operation, ReplayHistory},
     timetable::{DelayHistory, Deviation, MAX_DELAY_MS, Timetable},

@@ -23,7 +23,7 @@ use crate::{
     },
     audit::method,
     connector::{
-        key_uses::KeyHold,
+        key_uses::KeyInUse,
         operations::tail::{Source, Tail},
         selector::Criteria,
     },
@@ -89,8 +89,8 @@ async fn open(
     )
     .await?;
     caller.audit((method::VIEW_MESSAGES, "tail"), &name).finish(Code::Ok, "started");
-    let hold = caller.access.hold_key();
-    let mut feed = Feed { admin, caller, headers, name, is_topic, tail, unreachable_nodes: Vec::new(), _slot: slot, _hold: hold };
+    let key = caller.access.use_key();
+    let mut feed = Feed { admin, caller, headers, name, is_topic, tail, unreachable_nodes: Vec::new(), _slot: slot, _key: key };
     let first = feed.poll().await?;
     let rest = stream::unfold(Some(feed), |feed| async move {
         let mut feed = feed?;
@@ -117,7 +117,7 @@ struct Feed {
     tail: Tail,
     unreachable_nodes: Vec<String>,
     _slot: Slot,
-    _hold: Option<KeyHold>,
+    _key: Option<KeyInUse>,
 }
 
 impl Feed {

@@ -164,9 +164,9 @@ impl Gate {
             return None;
         }
         let gate = self.clone();
-        let hold = self.guard.hold_key(&caller);
+        let key = self.guard.use_key(&caller);
         Some(async move {
-            let _hold = hold;
+            let _key = key;
             if gate.guard.mode() == Mode::Audit {
                 std::future::pending::<()>().await;
             }

@@ -32,9 +32,9 @@ pub(crate) enum Verdict {
 
 /// How the broker has given out a message.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Hold {
+enum Origin {
     Lease,
-    /// A nack returns a dead letter to its subscription. One that is released is offered again when its hold expires.
+    /// A nack returns a dead letter to its subscription. One that is released is offered again after a timeout.
     DeadLetter,
 }
 
@@ -42,7 +42,7 @@ enum Hold {
 pub(crate) struct LeaseBatch {
     state: Arc<SubscriptionState>,
     pub(super) profile: &'static Profile,
-    hold: Hold,
+    origin: Origin,
     /// The session that leased the messages, or 0.
     pub(super) session: u64,
     pub messages: Vec<Leased>,
@@ -57,7 +57,7 @@ impl LeaseBatch {
         permit: Option<Permit>,
     ) -> Self {
         let permit = permit.unwrap_or_else(|| state.memory.permit());
-        Self { state: state.clone(), profile, hold: Hold::Lease, session: 0, messages, permit }
+        Self { state: state.clone(), profile, origin: Origin::Lease, session: 0, messages, permit }
     }
 
     /// Dead letters that the broker holds for this node until `deadline_at_ms`.
@@ -71,7 +71,7 @@ impl LeaseBatch {
         let leased =
             |DeadLetter { token, attempts, message }| Leased { token, deadline_at_ms, delivery_attempt: attempts, message };
         let mut batch = Self::new(state, profile, letters.into_iter().map(leased).collect(), permit);
-        batch.hold = Hold::DeadLetter;
+        batch.origin = Origin::DeadLetter;
         batch
     }
 
@@ -106,7 +106,7 @@ impl LeaseBatch {
     /// Moves the messages from index `at` on into a batch of their own.
     pub fn split_off(&mut self, at: usize) -> Self {
         let mut rest = Self::new(&self.state, self.profile, self.messages.split_off(at), None);
-        rest.hold = self.hold;
+        rest.origin = self.origin;
         rest.session = self.session;
         rest.permit = self.permit.split(rest.cost());
         rest
@@ -139,7 +139,7 @@ impl LeaseBatch {
     pub fn decide(&mut self, verdicts: impl IntoIterator<Item = Verdict>) -> Decided {
         let mut verdicts = verdicts.into_iter();
         let mut decided = Verdicts { session: self.session, ..Verdicts::default() };
-        let is_dead_letter = self.hold == Hold::DeadLetter;
+        let is_dead_letter = self.origin == Origin::DeadLetter;
         self.messages.retain(|&Leased { token, deadline_at_ms, .. }| {
             match verdicts.next().unwrap_or(Verdict::Release) {
                 Verdict::Keep => return true,

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     connector::{ConnectorError, SubscriptionEntry, resources::Resources},
     model::meter::add,
-    rules::delay::{Deviation, Hold},
+    rules::delay::{Deviation, KeyWait},
 };
 
 /// Times are rounded up to this, so that messages share their wake-ups.
@@ -65,7 +65,7 @@ impl SubscriptionState {
         // This is a reading of the broker's own clock.
         let now_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(lease_ms);
         let mut runs: HashMap<u64, Run> = HashMap::new();
-        let mut holds = Vec::new();
+        let mut waits = Vec::new();
         let mut verdicts = Vec::with_capacity(batch.messages.len());
         for leased in &batch.messages {
             let timing = timetable.timing_of_stored(&leased.message, now_ms);
@@ -75,7 +75,7 @@ impl SubscriptionState {
             if !entry.accepts_stored(&leased.message) || timetable.has_expired(&timing, now_ms) {
                 verdicts.push(Verdict::Ack);
             } else if run.waiting == 0 && timing.wait_until_ms <= now_ms {
-                holds.extend(Hold::of(&timing, now_ms).filter(|hold| !timetable.history.holds.covers(hold)));
+                waits.extend(KeyWait::of(&timing, now_ms).filter(|wait| !timetable.history.key_waits.covers(wait)));
                 if let Some(deviation) = timing.deviation.filter(|_| delivers && leased.token.attempt <= 1) {
                     self.report(&deviation, now_ms);
                 }
@@ -97,8 +97,8 @@ impl SubscriptionState {
         self.line_limit.adapt(&runs);
 
         // Once a message is acknowledged, nothing else shows how long it has held back the later ones of its key.
-        if delivers && !holds.is_empty() {
-            Box::pin(resources.delays().record_holds(&entry.subscription.name, &holds, now_ms)).await?;
+        if delivers && !waits.is_empty() {
+            Box::pin(resources.delays().record_waits(&entry.subscription.name, &waits, now_ms)).await?;
         }
 
         let count = verdicts.iter().filter(|verdict| **verdict != Verdict::Keep).count();

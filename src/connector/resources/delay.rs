@@ -35,7 +35,7 @@ use crate::{
     model::SubscriptionName,
     rules::{
         controls::Controls,
-        delay::{Hold, Intent, MAX_DELAY_MS, Operation, ReplayHistory},
+        delay::{Intent, KeyWait, MAX_DELAY_MS, Operation, ReplayHistory},
     },
 };
 
@@ -94,17 +94,17 @@ impl<'a> Delays<'a> {
         was_written(self.resources.catalog.change(change.waking_deferred()).await)
     }
 
-    /// Records for how long some messages have held back their ordering keys.
-    pub(in crate::connector) async fn record_holds(
+    /// Records how long some ordering keys have waited for delivery times.
+    pub(in crate::connector) async fn record_waits(
         &self,
         name: &SubscriptionName,
-        holds: &[Hold],
+        waits: &[KeyWait],
         now_ms: u64,
     ) -> Result<(), ConnectorError> {
         update_record(|| async {
             let (mut next, version) = self.resources.read_stored(name).await?;
             let retention_ms = next.retention_ms();
-            let is_changed = next.delay_history.holds.add(holds, now_ms, retention_ms);
+            let is_changed = next.delay_history.key_waits.add(waits, now_ms, retention_ms);
             Ok((!is_changed || self.resources.write_with(&next, version, Effect::None).await?).then_some(()))
         })
         .await
@@ -162,7 +162,7 @@ impl<'a> Delays<'a> {
         // A queue with another period comes from a store of release 0.4.0, whose records lack the waits of ordering keys.
         let has_keys = next.subscription.enable_message_ordering && found.stats.undelivered_messages > 0;
         if has_other_period && has_keys && next.is_delayed() {
-            next.delay_history.holds.add_unknown(now_ms, retention_ms);
+            next.delay_history.key_waits.add_unknown(now_ms, retention_ms);
         }
         Ok(is_misaligned)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::holds::Holds;
+use super::key_waits::KeyWaits;
 use crate::{
     model::{EncodedMessage, Subscription},
     rules::{
@@ -26,7 +26,7 @@ pub struct DelayHistory {
     /// When the label stopped naming each of its former attributes.
     released_ms: BTreeMap<String, u64>,
     #[serde(flatten)]
-    pub holds: Holds,
+    pub key_waits: KeyWaits,
 }
 
 impl DelayHistory {
@@ -51,9 +51,9 @@ impl DelayHistory {
     pub fn expire(&mut self, subscription: &Subscription, retention_ms: u64, now_ms: u64) {
         self.released_ms.retain(|_, released_ms| released_ms.saturating_add(retention_ms) > now_ms);
 
-        // A hold still tells the age of expired messages until a search has removed them.
+        // A wait still tells the age of expired messages until a search has removed them.
         let ended_ms = Timetable::of(subscription, self).map(|_| now_ms.saturating_sub(2 * retention_ms));
-        self.holds.forget_until(ended_ms.unwrap_or(u64::MAX));
+        self.key_waits.forget_until(ended_ms.unwrap_or(u64::MAX));
     }
 }
 
@@ -141,7 +141,7 @@ impl Timetable {
     /// unacknowledged message outlasts the one that held it back.
     pub fn retention_start_ms(&self, message: &EncodedMessage, published_ms: u64, is_unacked: bool) -> u64 {
         let timing = self.timing(message, published_ms);
-        if is_unacked { self.history.holds.due(&timing).latest_ms } else { timing.due_ms }
+        if is_unacked { self.history.key_waits.due(&timing).latest_ms } else { timing.due_ms }
     }
 
     /// Whether the message alone shows that it has expired. With a key, that depends on the messages before it.

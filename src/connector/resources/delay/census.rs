@@ -105,7 +105,7 @@ impl Counts {
             return;
         }
 
-        let due_ms = (census.pick_ms)(timetable.history.holds.due(&timing)).max(ahead_ms.unwrap_or(0)).min(now_ms);
+        let due_ms = (census.pick_ms)(timetable.history.key_waits.due(&timing)).max(ahead_ms.unwrap_or(0)).min(now_ms);
         self.keys.extend(key.map(|key| (key, due_ms)));
         self.due += 1;
         self.oldest_due_ms = Some(self.oldest_due_ms.map_or(due_ms, |oldest_ms| oldest_ms.min(due_ms)));
