@@ -44,7 +44,7 @@ use tokio_util::sync::CancellationToken;
 use self::{
     endpoints::Endpoints,
     error::{Error, Result},
-    finish::survey::Survey,
+    finish::subscribers::Subscribers,
     project::Projects,
     runner::{Directions, copy_routes},
 };
@@ -180,7 +180,7 @@ async fn mirror_projects(options: &Options, projects: &Projects<'_>, stop: &Canc
         reversed.stamp().await?;
     }
 
-    if let Err(gap) = Survey::read(projects, &options.project).await?.check_gaps() {
+    if let Err(gap) = Subscribers::read(projects, &options.project).await?.check_gaps() {
         eprintln!("mirror: warning: {gap}");
     }
     eprintln!(

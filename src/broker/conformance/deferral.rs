@@ -409,8 +409,8 @@ pub async fn a_cutoff_reads_only_the_queues_messages_that_its_bounds_leave_open(
         })
     };
 
-    let survey = Reach::Survey { from_ms: start_ms + 2000 };
-    for (reach, expected) in [(Reach::Acked, "open"), (Reach::Unacked, ""), (survey, "behind open deferred")] {
+    let scan = Reach::Scan { from_ms: start_ms + 2000 };
+    for (reach, expected) in [(Reach::Acked, "open"), (Reach::Unacked, ""), (scan, "behind open deferred")] {
         rig.broker.find_expired(&queue, cutoff(reach)).await.unwrap();
         assert_eq!(read.try_iter().collect::<Vec<_>>().join(" "), expected);
     }

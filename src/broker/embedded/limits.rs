@@ -29,7 +29,7 @@ pub struct Limits {
     pub pools: Option<Arc<Pools>>,
     /// Memory used for leases, redeliveries and ordering keys.
     pub delivery: u64,
-    /// Memory used for the backlog, as of the last survey.
+    /// Memory used for the backlog, as of the last sweep.
     pub backlog: u64,
     /// Memory used for the compact form of deferred keys.
     pub sleeping: u64,

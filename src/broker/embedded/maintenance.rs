@@ -24,13 +24,13 @@ use crate::{broker::EngineError, util::supervision::supervise_thread};
 const PERIOD: Duration = Duration::from_secs(1);
 /// While disk space is short. Control records must not fill the reserved segments between two steps.
 const URGENT_PERIOD: Duration = Duration::from_millis(250);
-/// Steps between two surveys while there is disk space.
-const SURVEY_STEPS: u64 = 5;
+/// Steps between two sweeps while there is disk space.
+const SWEEP_STEPS: u64 = 5;
 /// After this many steps any new record justifies a checkpoint.
 const IDLE_STEPS: u64 = 60;
 /// Log bytes that always justify a checkpoint; recovery replays this much in well under a second.
 const LOG_BYTES: u64 = 128 << 20;
-/// A survey that loads more blocks of one topic shrinks the caches before it continues.
+/// A sweep that loads more blocks of one topic shrinks the caches before it continues.
 const FEW_BLOCKS: usize = 8;
 
 /// What is remembered between steps. Its lock keeps two checkpoints or compactions from overlapping.
@@ -39,7 +39,7 @@ pub(super) struct Maintenance {
     headroom: Option<Headroom>,
     last: Written,
     steps_since_checkpoint: u64,
-    steps_until_survey: u64,
+    steps_until_sweep: u64,
     /// As of the previous compaction round.
     live: LiveBytes,
     progress: compaction::Progress,
@@ -56,7 +56,7 @@ pub(super) async fn step(shared: &Shared) -> Result<bool, EngineError> {
 /// Writes a checkpoint now.
 pub(super) async fn checkpoint(shared: &Shared) -> Result<(), EngineError> {
     let mut maintenance = shared.maintenance.lock().await;
-    survey(shared).await;
+    sweep(shared).await;
     maintenance.measure_backlog(shared);
     let result = maintenance.checkpoint(shared).await;
     maintenance.reserve_space(shared);
@@ -74,7 +74,7 @@ pub(super) async fn finish(shared: &Shared) {
 }
 
 /// Drops unneeded blocks and updates the disk usage of the others, taking the lock once per block.
-pub(super) async fn survey(shared: &Shared) -> LiveBytes {
+pub(super) async fn sweep(shared: &Shared) -> LiveBytes {
     let reclaimed = {
         let mut state = shared.state.lock();
         let now_ms = shared.tick(&mut state);
@@ -123,7 +123,7 @@ impl Maintenance {
             headroom: directory.map(Headroom::new),
             last: Written { position, bytes, delivery_bytes: 0, lacks_copy: false },
             steps_since_checkpoint: 0,
-            steps_until_survey: SURVEY_STEPS,
+            steps_until_sweep: SWEEP_STEPS,
             live: LiveBytes::new(),
             progress: compaction::Progress::default(),
         }
@@ -133,7 +133,7 @@ impl Maintenance {
         let log = &shared.log;
         shared.state.lock().shrink_caches();
         self.steps_since_checkpoint += 1;
-        self.steps_until_survey = self.steps_until_survey.saturating_sub(1);
+        self.steps_until_sweep = self.steps_until_sweep.saturating_sub(1);
         let short = log.short_of_space();
         let allowed = match short {
             _ if self.steps_since_checkpoint > IDLE_STEPS => 0,
@@ -142,13 +142,13 @@ impl Maintenance {
             false => LOG_BYTES.max(2 * self.last.bytes),
         };
         let overdue = log.position().saturating_sub(self.last.position) > allowed || (self.last.lacks_copy && !short);
-        let compaction_due = short || self.steps_until_survey == 0;
+        let compaction_due = short || self.steps_until_sweep == 0;
         if !overdue && !compaction_due {
             return Ok(false);
         }
-        // Read before the survey, so that no message arrives in these bytes after it.
+        // Read before the sweep, so that no message arrives in these bytes after it.
         let (current, mut sizes) = (log.current_segment(), log.segment_sizes());
-        let live = survey(shared).await;
+        let live = sweep(shared).await;
         let must_write_pages = self.measure_backlog(shared);
         let size = sizes.values().sum();
         let current_size = if self.headroom.is_some() { sizes.split_off(&current).remove(&current) } else { None };
@@ -169,7 +169,7 @@ impl Maintenance {
             if short && victims.is_empty() {
                 compaction::close_if_sparse(shared, current_size.unwrap_or(0), live.get(&current).copied().unwrap_or(0));
             }
-            self.steps_until_survey = if compacted == Ok(true) { 1 } else { SURVEY_STEPS };
+            self.steps_until_sweep = if compacted == Ok(true) { 1 } else { SWEEP_STEPS };
             self.live = live;
         }
         if overdue || must_write_pages || freeable || compacted == Ok(true) {

@@ -116,7 +116,7 @@ impl Rig {
         shared.log.block_on(async {
             let _exclusive = shared.maintenance.lock().await;
             let current = shared.log.current_segment();
-            let live = maintenance::survey(shared).await;
+            let live = maintenance::sweep(shared).await;
             let segments: Vec<u32> =
                 live.range(..current).filter(|(_, used)| **used <= sparse).map(|(segment, _)| *segment).collect();
             while let Err(error) = compaction::compact(shared, &segments).await {

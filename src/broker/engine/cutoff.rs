@@ -26,7 +26,7 @@ pub(crate) enum Reach {
     /// Both kinds.
     Held,
     /// Both kinds from a publish time on. Deferred messages are read too.
-    Survey {
+    Scan {
         from_ms: u64,
     },
     /// Both kinds, and those that only the topic retains. These are cut off unread if they were published from this time on.
@@ -39,7 +39,7 @@ impl Reach {
     /// Narrows down the offsets of a queue's unacknowledged and retained messages. `deferred` are those without an ordering key.
     fn select(self, mut held: SeqSet, unacked: &SeqSet, deferred: &SeqSet) -> SeqSet {
         match self {
-            Self::Survey { .. } => return held,
+            Self::Scan { .. } => return held,
             Self::Unacked => held.clone_from(unacked),
             Self::Acked => held.remove_all(unacked),
             Self::Held | Self::Replay { .. } => {}
@@ -50,7 +50,7 @@ impl Reach {
 
     /// The first publish time.
     pub(crate) fn start_ms(self) -> u64 {
-        if let Self::Survey { from_ms } = self { from_ms } else { 0 }
+        if let Self::Scan { from_ms } = self { from_ms } else { 0 }
     }
 
     pub(crate) fn logged_before_ms(self) -> u64 {
@@ -112,8 +112,8 @@ impl Cutoff {
     }
 
     /// Spares everything, and shows `observe` each message of some publish times, with its publish time.
-    pub fn survey(published_ms: Range<u64>, observe: impl Fn(&EncodedMessage, u64) + Send + Sync + 'static) -> Self {
-        Self::new(published_ms.end, Reach::Survey { from_ms: published_ms.start }, false, move |message, (published_ms, _), _| {
+    pub fn scan(published_ms: Range<u64>, observe: impl Fn(&EncodedMessage, u64) + Send + Sync + 'static) -> Self {
+        Self::new(published_ms.end, Reach::Scan { from_ms: published_ms.start }, false, move |message, (published_ms, _), _| {
             observe(message, published_ms);
             u64::MAX
         })
@@ -165,7 +165,7 @@ impl Cutoff {
     /// `None` if that depends on the payload.
     fn spares_unread(&self, candidate: &Candidate) -> Option<bool> {
         match candidate.custody {
-            _ if matches!(self.reach, Reach::Survey { .. }) => None,
+            _ if matches!(self.reach, Reach::Scan { .. }) => None,
             Custody::Waiting => Some(true),
             Custody::Logged => (candidate.published_ms >= self.reach.logged_before_ms()).then_some(false),
             Custody::Unacked | Custody::Acked => {

@@ -157,7 +157,7 @@ impl Expiry {
         for name in delayed {
             self.serve_expiry_requests().await;
             outcome = outcome.and(self.resources.delays().expire_messages(&name, is_in_turn).await);
-            outcome = outcome.and(self.resources.delays().survey_messages(&name).await);
+            outcome = outcome.and(self.resources.delays().learn_due_times(&name).await);
         }
         outcome
     }

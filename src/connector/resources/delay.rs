@@ -119,7 +119,7 @@ impl<'a> Delays<'a> {
 
         self.take_intent_step(&mut next, step).await?;
 
-        // A new version of the record also tells a concurrent expiry or survey that its result is outdated.
+        // A new version of the record also tells a concurrent expiry or scan that its result is outdated.
         let must_write = (next.acked_retention_ms() > 0 && matches!(step, IntentStep::Record(_)))
             || is_misaligned
             || next.extended_retention_ms != stored.extended_retention_ms

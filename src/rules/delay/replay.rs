@@ -150,7 +150,7 @@ impl ReplayHistory {
         self.purges.update(before(u64::MAX), |latest_ms| if replayed_ms.contains(&latest_ms) { u64::MAX } else { latest_ms });
         self.purges.shrink(*replayed_ms.end());
 
-        // The topic may have had messages that expired in the backlog before they were surveyed.
+        // The topic may have had messages that expired in the backlog before they were scanned.
         if self.topic_retention_ms > 0 {
             self.bounds.forget_from(time_ms);
         }

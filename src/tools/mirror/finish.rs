@@ -1,13 +1,13 @@
 //! `landline mirror --finish`: deletes the mirror's subscriptions once no subscriber depends on them.
 
-pub(super) mod survey;
+pub(super) mod subscribers;
 mod watch;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 
-use self::survey::Survey;
+use self::subscribers::Subscribers;
 use super::{
     Options,
     cutover::record::Record,
@@ -32,12 +32,12 @@ enum Stage {
 pub(super) async fn run(options: &Options, projects: &Projects<'_>, stop: &CancellationToken) -> Result<()> {
     let mut record_topics = projects.to.topics().await?;
     record_topics.retain(|name, _| *name == Record::topic(name));
-    let mut survey = Survey::read(projects, &options.project).await?;
-    survey.check_prefix()?;
+    let mut subscribers = Subscribers::read(projects, &options.project).await?;
+    subscribers.check_prefix()?;
 
     let stage = if record_topics.values().any(|topic| topic.labels.contains_key(FINISHING_LABEL)) {
         Stage::Deleting
-    } else if record_topics.is_empty() && !survey.has_mirror_subscriptions() {
+    } else if record_topics.is_empty() && !subscribers.has_mirror_subscriptions() {
         Stage::Finished
     } else {
         Stage::Mirroring
@@ -46,12 +46,12 @@ pub(super) async fn run(options: &Options, projects: &Projects<'_>, stop: &Cance
         return Err(Error::NothingToFinish { prefix: projects.prefix.to_string() });
     }
 
-    survey.add_other_projects().await?;
+    subscribers.add_other_projects().await?;
     if stage == Stage::Mirroring {
-        survey.check_cut_over()?;
-        survey.check_gaps()?;
+        subscribers.check_cut_over()?;
+        subscribers.check_gaps()?;
     }
-    copy_remaining(options, projects, &survey, stage, stop).await?;
+    copy_remaining(options, projects, &subscribers, stage, stop).await?;
 
     let mut finishing = Purpose::Cutover.labels();
     finishing.insert(FINISHING_LABEL.to_owned(), "true".to_owned());
@@ -69,14 +69,14 @@ pub(super) async fn run(options: &Options, projects: &Projects<'_>, stop: &Cance
 async fn copy_remaining(
     options: &Options,
     projects: &Projects<'_>,
-    survey: &Survey<'_>,
+    subscribers: &Subscribers<'_>,
     stage: Stage,
     stop: &CancellationToken,
 ) -> Result<()> {
     let timeout = options.catch_up_timeout();
-    let staying = survey.topics_with_staying_subscribers()?;
-    let moved = survey.topics_with_subscribers_at_destination();
-    let returns = |topic: &str, copy: &str| staying.contains(topic) && survey.is_mirrored_back(copy);
+    let staying = subscribers.topics_with_staying_subscribers()?;
+    let moved = subscribers.topics_with_subscribers_at_destination();
+    let returns = |topic: &str, copy: &str| staying.contains(topic) && subscribers.is_mirrored_back(copy);
 
     let forward = projects.select(|topic, copy| moved.contains(copy) || !returns(topic, copy));
     let reverse = projects.select(returns).reversed();
@@ -102,7 +102,7 @@ async fn copy_remaining(
         at_source.and(at_destination)?;
 
         if stage == Stage::Mirroring {
-            survey.check_redrives().await?;
+            subscribers.check_redrives().await?;
         }
         tokio::try_join!(forward.catch_up(timeout), left_destination.catch_up(timeout)).map(drop)
     };

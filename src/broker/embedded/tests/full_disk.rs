@@ -358,7 +358,7 @@ async fn a_deletion_on_a_full_disk_moves_no_index_page_into_the_checkpoint() {
     assert!(logged > 5, "{logged}");
 
     rig.end(Effect::CloseQueue(first)).await;
-    shared.log.block_on(maintenance::survey(shared));
+    shared.log.block_on(maintenance::sweep(shared));
     assert_eq!(shared.state.lock().index.logged().len(), logged);
 }
 

@@ -242,7 +242,7 @@ async fn index_pages_that_exceed_the_memory_limit_are_written_out() {
         assert!(state.backlog_memory_bytes() > state.limits.backlog_budget());
     }
 
-    // Enough steps for a survey, but not for the checkpoint that an idle broker writes anyway.
+    // Enough steps for a sweep, but not for the checkpoint that an idle broker writes anyway.
     for _ in 0..6 {
         shared.log.block_on(maintenance::step(shared)).unwrap();
     }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
-use self::plan::{Exclusion, Needs, Piece, Plan, Surveyed};
+use self::plan::{Exclusion, Needs, Piece, Plan, StoredChunk};
 use super::{duty::Duty, maintenance::EXPIRY_LAG_MS};
 use crate::{
     broker::{
@@ -174,7 +174,7 @@ impl<'n> Pass<'n> {
         if self.low >= self.high {
             return Ok(needs);
         }
-        let request = sql::SurveyQueues { topic: self.topic, high: self.high };
+        let request = sql::ListAttachedQueues { topic: self.topic, high: self.high };
         let queues = self.node.database.get_for(Purpose::Cleanup).await?.call(request).all().await?;
         let mut renewed_at = Instant::now();
         for row in queues {
@@ -215,7 +215,7 @@ impl<'n> Pass<'n> {
         }
         let (mut next, mut tries) = (candidates.next(0), 0);
         while let Some(position) = next {
-            let rows = self.survey(position, needs).await?;
+            let rows = self.list_chunks(position, needs).await?;
             let (plan, end) = (Plan::new(&rows, needs), rows.last().map_or(self.high, |last| last.positions.end));
             match self.write(&plan).await? {
                 Some(true) => (next, tries) = (candidates.next(end.max(position + 1)), 0),
@@ -226,11 +226,11 @@ impl<'n> Pass<'n> {
         Ok(true)
     }
 
-    async fn survey(&self, position: u64, needs: &Needs) -> Result<Vec<Surveyed>, EngineError> {
+    async fn list_chunks(&self, position: u64, needs: &Needs) -> Result<Vec<StoredChunk>, EngineError> {
         let (connection, mut chunks) = (self.node.database.get_for(Purpose::Cleanup).await?, Vec::new());
-        for row in connection.call(sql::SurveyChunks { topic: self.topic, position, high: self.high }).all().await? {
+        for row in connection.call(sql::ListChunks { topic: self.topic, position, high: self.high }).all().await? {
             let (directory, count) = Directory::decode(&row.directory)?;
-            chunks.push(Surveyed {
+            chunks.push(StoredChunk {
                 positions: row.end_pos - count..row.end_pos,
                 end_bytes: row.end_bytes,
                 end_size: row.end_size,
@@ -243,7 +243,7 @@ impl<'n> Pass<'n> {
         }
         if let (Some(first), Some(last), false) = (chunks.first(), chunks.last(), needs.filtered.is_empty()) {
             let request =
-                sql::SurveyVerdicts { queues: needs.filtered_queues(), start: first.positions.start, end: last.positions.end };
+                sql::ListVerdicts { queues: needs.filtered_queues(), start: first.positions.start, end: last.positions.end };
             for row in connection.call(request).all().await? {
                 let Ok(at) = chunks.binary_search_by_key(&row.end_pos, |chunk| chunk.positions.end) else {
                     continue;

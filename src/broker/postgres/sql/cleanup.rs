@@ -34,14 +34,14 @@ requests! {
     EndCompaction { topic: i64, ticket: i64, began_at: Option<i64> } -> (), Plain,
     "SELECT landline.end_compaction($topic, $ticket, $began_at)";
 
-    SurveyQueues { topic: i64, high: u64 } -> SurveyedQueue, Tables,
+    ListAttachedQueues { topic: i64, high: u64 } -> AttachedQueue, Tables,
     "SELECT id, name, EXISTS (SELECT FROM landline.last_exclusion(id, $high)) AS filtered
      FROM landline.queues WHERE topic = $topic AND attached";
 
-    SurveyChunks { topic: i64, position: u64, high: u64 } -> SurveyedChunk, Plain,
+    ListChunks { topic: i64, position: u64, high: u64 } -> ListedChunk, Plain,
     "SELECT * FROM landline.survey($topic, $position, $high)";
 
-    SurveyVerdicts { queues: Vec<i64>, start: u64, end: u64 } -> SurveyedVerdict, Tables,
+    ListVerdicts { queues: Vec<i64>, start: u64, end: u64 } -> ListedVerdict, Tables,
     "SELECT *, log_bytes IS NOT NULL AS is_sparse FROM landline.verdicts
      WHERE queue = ANY ($queues) AND end_pos > $start AND end_pos <= $end";
 
@@ -87,9 +87,9 @@ responses! {
 
     PassBounds { low: u64, high: u64 }
 
-    SurveyedQueue { id: u64, name: String, filtered: bool }
+    AttachedQueue { id: u64, name: String, filtered: bool }
 
-    SurveyedChunk { end_pos: u64, end_bytes: i64, end_size: i64, size: i64, first_id: i64, published_ms: i64, directory: Vec<u8> }
+    ListedChunk { end_pos: u64, end_bytes: i64, end_size: i64, size: i64, first_id: i64, published_ms: i64, directory: Vec<u8> }
 
-    SurveyedVerdict { queue: u64, end_pos: u64, end_messages: i64, end_bytes: i64, bitmap: Vec<u8>, is_sparse: bool }
+    ListedVerdict { queue: u64, end_pos: u64, end_messages: i64, end_bytes: i64, bitmap: Vec<u8>, is_sparse: bool }
 }

@@ -33,7 +33,7 @@ impl Queues {
         let mut expired = SeqSet::default();
         let mut from = 0;
         loop {
-            let with_deferred = matches!(cutoff.reach, Reach::Survey { .. });
+            let with_deferred = matches!(cutoff.reach, Reach::Scan { .. });
             let call = calls::Held { from, from_ms: cutoff.reach.start_ms(), before_ms: cutoff.time_ms, with_deferred };
             let page = self.executor.run(&*queue.key, call).await?;
             if page.is_empty() {

@@ -11,8 +11,8 @@ use crate::{
     model::{EncodedMessage, SubscriptionName},
 };
 
-/// A survey leaves out the most recent publish times, whose messages may not all have reached the queue.
-const SURVEY_LAG_MS: u64 = 60_000;
+/// A scan leaves out the most recent publish times, whose messages may not all have reached the queue.
+const SCAN_LAG_MS: u64 = 60_000;
 /// How far a node's reading of the broker's clock may lag.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
@@ -94,9 +94,9 @@ impl Delays<'_> {
         .await
     }
 
-    /// Reads the messages that were published since the last survey, and records the bounds of their due times. After a
-    /// concurrent change of the record, the next survey reads them again.
-    pub(in crate::connector) async fn survey_messages(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
+    /// Reads the messages that were published since the last scan, and records the bounds of their due times. After a
+    /// concurrent change of the record, the next scan reads them again.
+    pub(in crate::connector) async fn learn_due_times(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
         let (mut next, version) = self.resources.read_stored(name).await?;
         if next.acked_retention_ms() == 0 {
             return Ok(());
@@ -104,15 +104,15 @@ impl Delays<'_> {
 
         let now_ms = self.broker.cleanup_ms().await?;
         next.rebase(self.broker.now_ms());
-        let published_ms = next.replay_history.bounds.end_ms()..now_ms.saturating_sub(SURVEY_LAG_MS);
+        let published_ms = next.replay_history.bounds.end_ms()..now_ms.saturating_sub(SCAN_LAG_MS);
         let bounds = Arc::new(Mutex::new(next.replay_history.bounds.clone()));
 
         let entry = SubscriptionEntry::new(next.clone(), version)?;
         let learned = bounds.clone();
-        let survey = Cutoff::survey(published_ms, move |message, published_ms| {
+        let scan = Cutoff::scan(published_ms, move |message, published_ms| {
             learned.lock().add(published_ms, due_ms(&entry, message, published_ms, false), message.wire().len() as u64);
         });
-        self.broker.find_expired(&queue_ref(&next.subscription), survey).await?;
+        self.broker.find_expired(&queue_ref(&next.subscription), scan).await?;
 
         let mut bounds = bounds.lock().clone();
         if bounds != next.replay_history.bounds {

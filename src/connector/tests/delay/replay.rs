@@ -6,7 +6,7 @@ on_every_broker!(
     only_a_seek_to_before_a_purge_undoes_it,
     the_topics_retention_counts_from_the_delivery_time,
     a_rejected_message_blocks_no_key_and_is_not_counted,
-    a_survey_learns_the_due_times_and_a_new_label_forgets_them,
+    a_scan_learns_the_due_times_and_a_new_label_forgets_them,
     a_replay_reads_the_topic_after_an_update_by_release_0_5,
     a_former_label_applies_for_as_long_as_the_topics_retention,
     an_abandoned_replay_does_not_undo_the_next_purge,
@@ -75,7 +75,7 @@ async fn a_rejected_message_blocks_no_key_and_is_not_counted(site: &mut Site) {
     assert_eq!(site.drain().await, [1]);
 }
 
-async fn a_survey_learns_the_due_times_and_a_new_label_forgets_them(site: &mut Site) {
+async fn a_scan_learns_the_due_times_and_a_new_label_forgets_them(site: &mut Site) {
     site.create().await;
     site.set_topic_retention(Some(7 * DAY_MS)).await;
     site.publish([timed(0, "", &[("other", START_MS + 2 * DAY_MS)]), timed(1, "", &[("due", START_MS + DAY_MS)])]).await;

@@ -41,7 +41,7 @@ pub struct Exclusion {
 }
 
 /// A stored chunk or gap.
-pub struct Surveyed {
+pub struct StoredChunk {
     pub positions: Range<u64>,
     pub end_bytes: i64,
     pub end_size: i64,
@@ -103,7 +103,7 @@ impl Piece {
     }
 }
 
-impl Surveyed {
+impl StoredChunk {
     fn is_gap(&self) -> bool {
         self.directory.lengths.is_empty()
     }
@@ -202,7 +202,7 @@ pub struct Plan {
 
 impl Plan {
     /// `rows` are consecutive.
-    pub fn new(rows: &[Surveyed], needs: &Needs) -> Self {
+    pub fn new(rows: &[StoredChunk], needs: &Needs) -> Self {
         let (mut plan, mut pieces, mut freed_before) = (Self::default(), Vec::<Piece>::new(), 0);
         for row in rows {
             let Some(replacements) = row.pieces(needs) else {

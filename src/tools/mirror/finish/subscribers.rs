@@ -35,14 +35,14 @@ enum State {
     },
 }
 
-pub(in crate::tools::mirror) struct Survey<'a> {
+pub(in crate::tools::mirror) struct Subscribers<'a> {
     projects: &'a Projects<'a>,
     renames: &'a [(String, String)],
     source: Subscriptions,
     destination: Subscriptions,
 }
 
-impl<'a> Survey<'a> {
+impl<'a> Subscribers<'a> {
     pub async fn read(projects: &'a Projects<'a>, renames: &'a [(String, String)]) -> Result<Self> {
         let source = projects.from.subscriptions().await?;
         let destination = projects.to.subscriptions().await?;
