@@ -1,4 +1,6 @@
-//! What the log records: each operation's outcome, compact, so that repeating the records rebuilds the state.
+//! The records of the log. Each holds the outcome of one operation, so that replaying them in order rebuilds the state.
+//!
+//! Queues, topics and snapshots are identified by their incarnations, and `leases` has pairs of sequence and lease number.
 
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ pub const RECIPIENTS_FORMAT: u32 = 6;
 /// The format that introduced [`Op::CloseSnapshot`].
 pub const CLOSE_SNAPSHOT_FORMAT: u32 = 7;
 
-/// A queue, and the indexes of the messages of an append that it takes.
+/// A queue, and the indexes of the messages that it receives from an append.
 pub type Recipient = (u64, Ranges);
 
 /// One record of the log. Every operation carries the time it happened.
@@ -28,21 +30,22 @@ pub enum Op {
     /// Messages for a topic; their encodings are the record's bodies, in order.
     Append {
         now_ms: u64,
-        /// When the messages say that they were published.
+        /// The publish time in the messages.
         published_ms: u64,
         topic: u64,
-        /// The ids are below this plus the number of bodies.
+        /// The message IDs are below this plus the number of bodies.
         first_id: u64,
         /// Sequences are consecutive from here. Some are skipped between two appends if an unneeded block was closed early.
         first_sequence: u64,
-        /// Ordering key hashes, one a message; empty when no message has a key.
+        /// Ordering key hashes, one for each message; empty when no message has a key.
         keys: Vec<u64>,
-        /// Queues that leave out some of the messages: incarnation and indexes.
+        /// The queues that exclude some of the messages, each with the indexes of those messages.
         filtered: Vec<(u64, Vec<u32>)>,
-        /// Format 6. If present, it replaces `filtered`, and no other queue takes anything.
+        /// Format 6. If present, it replaces `filtered`, and no other queue receives a message.
         #[serde(skip)]
         recipients: Option<Vec<Recipient>>,
     },
+    /// Writes a resource's record, or deletes it if there is no `body`.
     Change {
         now_ms: u64,
         kind: Kind,
@@ -88,46 +91,47 @@ pub enum Op {
         queue: u64,
         target: SeekTarget,
     },
+    /// Dead letters return to the queue for another delivery.
     Revive {
         now_ms: u64,
         queue: u64,
         sequences: Ranges,
     },
-    /// Messages of a topic that were written again, as the record's bodies, in order: by block, which ones. What else these
-    /// blocks have in the segments is needed by nobody.
+    /// Compaction has copied messages out of `segments`. The record's bodies are the copies, in order, and `blocks` marks those
+    /// messages in each block of the index. The other messages that these blocks have in `segments` are no longer needed.
     Gather {
         now_ms: u64,
         topic: u64,
         segments: Vec<u32>,
         blocks: Vec<(u64, Bits)>,
     },
-    /// Messages that a seek brought and the queue's filter does not let pass.
+    /// Removes the messages that a seek has added to the queue and that its filter rejects.
     LeaveOut {
         now_ms: u64,
         queue: u64,
         sequences: Ranges,
     },
-    /// The queue is in use, and nothing else tells so.
+    /// Records that the queue was in use at this time, when no other record does.
     Use {
         now_ms: u64,
         queue: u64,
     },
-    /// The clock was set back, to this time.
+    /// The clock was set back by `by_ms`, and then read `now_ms`.
     SetBack {
         now_ms: u64,
         by_ms: u64,
     },
-    /// The bodies, if any, are pages, padding, and the pages again. Only checkpoints refer to them. A record
+    /// The bodies, if any, are index pages, padding, and a second copy of the pages. Only checkpoints refer to them. A record
     /// without bodies also carries the keys of an append that stores no message.
     Pages,
-    /// Who holds the messages that a restore has just appended.
+    /// Assigns the messages that a restore has just appended to their queues, their snapshots and the topic's retention.
     Restore {
         now_ms: u64,
         topic: u64,
         sequences: std::ops::Range<u64>,
         holdings: Holdings,
     },
-    /// Format 5. [`encode`](Op::encode) writes it in a form that earlier releases report as an unsupported version.
+    /// Format 5. [`encode`](Op::encode) writes it as a `Use` record, followed by the format number and the remaining fields.
     #[serde(skip)]
     Defer {
         now_ms: u64,
@@ -178,12 +182,12 @@ impl Op {
     }
 }
 
-/// Sequences, as (distance from the end of the range before, length).
+/// A set of sequences, as ranges. Each is stored as its distance from the end of the previous range, and its length.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ranges(Vec<(u64, u32)>);
 
 impl Ranges {
-    /// From sequences in any order; the answer is ascending and without repeats.
+    /// The sequences can be in any order, and can repeat.
     pub fn new(mut sequences: Vec<u64>) -> Self {
         sequences.sort_unstable();
         sequences.dedup();

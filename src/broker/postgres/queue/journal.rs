@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
     backlog::Backlog,
@@ -16,7 +16,7 @@ use crate::broker::{
         log::{Header, Tally},
         sql,
     },
-    queue::{Deferred, SeqSet},
+    queue::{Deferred, SeqSet, TRANSFER},
 };
 
 /// Other nodes read a longer entry from the journal.
@@ -70,6 +70,7 @@ pub enum LeaseChange {
 
 /// A decision about messages in the window.
 #[derive(Debug, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Delivery {
     Lease {
         lease: u64,
@@ -89,6 +90,32 @@ pub enum Delivery {
         held_until_ms: u64,
     },
     Revive(Runs),
+    /// The read messages of the session `from` now count against the session `to`. It is stored as a `Lease`: see [`TRANSFER`].
+    #[serde(skip)]
+    Transfer {
+        from: u64,
+        to: u64,
+    },
+}
+
+impl Serialize for Delivery {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // `Self::serialize` and `Self::deserialize` are the derived functions.
+        let Self::Transfer { from, to } = *self else { return Self::serialize(self, serializer) };
+        Self::serialize(
+            &Self::Lease { lease: TRANSFER, session: to, deadline_at_ms: from, sequences: Runs::default() },
+            serializer,
+        )
+    }
+}
+
+impl<'de> Deserialize<'de> for Delivery {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(match Self::deserialize(deserializer)? {
+            Self::Lease { lease: TRANSFER, session: to, deadline_at_ms: from, .. } => Self::Transfer { from, to },
+            decision => decision,
+        })
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -303,4 +330,17 @@ pub async fn write(connection: &Connection, row: &NewRow, clock_ms: Option<i64>)
     // `try_join` polls in order, so both statements go out in that order and share a round trip.
     let (written, ()) = futures::future::try_join(write, connection.commit()).await?;
     if written { Ok(()) } else { Err(EngineError::Stale) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transfer_is_stored_as_a_lease_without_messages() {
+        let stored = postcard::to_allocvec(&Delivery::Transfer { from: 7, to: 9 }).unwrap();
+
+        assert_eq!(stored, [0, 0, 9, 7, 0]);
+        assert!(matches!(postcard::from_bytes::<Delivery>(&stored), Ok(Delivery::Transfer { from: 7, to: 9 })));
+    }
 }

@@ -1,6 +1,11 @@
-//! Records which messages a seek or a new label has left acknowledged before their time.
+//! Records which messages were acknowledged before they were due.
 //!
-//! The intent is stored first, and the result follows from the backlog, so any node can finish the record.
+//! A seek or a new delay label can leave a message acknowledged although its delivery time is still to come. Engines do not store
+//! the time of an ack, so the subscription's record gives all earlier messages a latest due time, their *ceiling*. The messages
+//! that are still in the backlog and due later are *exempt* from that ceiling.
+//!
+//! The node can fail between the seek and the write of the record. It therefore stores an [`Intent`] before the seek. Any node can
+//! then see whether the seek took effect, read the backlog, and finish the record.
 
 use super::{Delays, census::read_backlog};
 use crate::{
@@ -9,25 +14,25 @@ use crate::{
     rules::delay::{Exemptions, Intent, Operation},
 };
 
-/// A request waits for the backlog to be read. Beyond this much, all later messages are exempt.
+/// Limits how long a request waits for the backlog to be read. The messages that remain unread are all exempt.
 const MAX_READ_BYTES: usize = 16 << 20;
 
-/// A seek that has not taken effect after this long has failed. Until then, each delivery checks it.
+/// A seek that has not taken effect after this long has failed, and its intent is dropped. Until then, deliveries check the intent.
 const INTENT_LIFE_MS: u64 = 15 * 60_000;
 
 /// What an update of a delayed subscription's record does with intents.
 #[derive(Clone, Copy)]
 pub(in crate::connector) enum IntentStep {
-    /// Finishes the stored one, if it may have taken effect.
+    /// Records the result of the stored intent, if its operation may have taken effect.
     Finish,
-    /// The same, and then stores that of a seek.
+    /// Does the same, and then stores the intent of a seek that is about to begin.
     Begin(Operation),
-    /// Records this one, whether or not it was stored.
+    /// Records the result of this intent, whether or not the intent was stored.
     Record(Intent),
 }
 
 impl Delays<'_> {
-    /// Changes a copy of the record.
+    /// Applies the step to a copy of the record, which the caller must write.
     pub(super) async fn take_intent_step(&self, next: &mut Stored, step: IntentStep) -> Result<(), ConnectorError> {
         if next.acked_retention_ms() == 0 {
             return Ok(());
@@ -50,7 +55,7 @@ impl Delays<'_> {
         Ok(())
     }
 
-    /// The intent, unless the queue shows that its seek has not taken effect.
+    /// Returns the intent, unless its seek has not taken effect. A seek changes the queue's barrier, so an unchanged one shows that.
     pub(super) async fn effective_intent(
         &self,
         queue: &QueueRef,
@@ -66,6 +71,7 @@ impl Delays<'_> {
         Ok(self.broker.schedule_stats(queue, Listing::Nothing).await?.seek_barrier)
     }
 
+    /// Sets the intent's ceilings, and reads the backlog to exempt the messages that are due later.
     async fn record_intent(&self, next: &mut Stored, intent: Intent) -> Result<(), ConnectorError> {
         let entry = SubscriptionEntry::new(next.clone(), 0)?;
         let Some(timetable) = &entry.timetable else { return Ok(()) };
@@ -88,12 +94,12 @@ impl Delays<'_> {
             }
 
             read_bytes += message.len();
-            let rest = position..history.purged_before();
-            if read_bytes > MAX_READ_BYTES && !rest.is_empty() {
-                exemptions.add(rest);
+            let unread = position..history.purged_before();
+            if read_bytes > MAX_READ_BYTES && !unread.is_empty() {
+                exemptions.add(unread);
                 return false;
             }
-            !rest.is_empty()
+            !unread.is_empty()
         });
         read.await?;
 

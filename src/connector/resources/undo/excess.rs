@@ -1,6 +1,7 @@
-//! Limits the number of records in a project, so that short-lived resources neither fill the broker nor push out a real accident.
+//! Limits the number of undo records in a project.
 //!
-//! The largest backlogs stay. Some kinds of changes have a limit of their own: see [`Class`].
+//! Tests and other programs create and delete many short-lived resources. Their records must neither fill the broker nor displace
+//! the record of a deletion by mistake. So the records with the largest backlogs stay, and each [`Class`] has its own limit.
 
 use std::{
     cmp::Reverse,
@@ -12,20 +13,21 @@ use crate::connector::ConnectorError;
 
 const MAX_PER_PROJECT: usize = 1000;
 
-/// The changes of one class do not displace those of another.
+/// Each class may have [`MAX_PER_PROJECT`] records, so the records of one class do not displace those of another.
 #[derive(PartialEq, Eq, Hash)]
 enum Class {
     /// The deletion of a topic whose subscriptions still exist.
-    SurvivedTopic,
-    /// The deletion of a subscription that went with its topic. Without it, the topic would return incomplete.
-    Companion,
-    /// The expiry of a subscription by its topic's labels, which must not displace an accident however large its backlog is.
+    TopicWithSubscriptions,
+    /// The deletion of a subscription together with its topic. Without this record, an undo would restore the topic without the
+    /// subscription.
+    DeletedWithTopic,
+    /// The expiry of a subscription by its topic's labels. That is routine, so even a large backlog must not displace other records.
     Leftover,
     Other,
 }
 
 impl Cleanup {
-    /// One record that cannot be removed does not keep the others.
+    /// Removes the records beyond the limits. After a failure, it continues with the other records and then returns the error.
     pub(super) async fn remove_excess_changes(&self, mut changes: Vec<&RecordedChange>) -> Result<(), ConnectorError> {
         let mut counts = HashMap::<&str, usize>::new();
         for change in &changes {
@@ -34,7 +36,7 @@ impl Cleanup {
         changes.retain(|change| counts[change.project()] > MAX_PER_PROJECT);
 
         let mut subscribed = HashSet::new();
-        if changes.iter().any(|change| is_kept_topic(change)) {
+        if changes.iter().any(|change| is_undoable_topic_deletion(change)) {
             subscribed.extend(self.resources.subscribed_topics(|_| true).await?.into_keys().map(|(_, incarnation)| incarnation));
         }
 
@@ -52,17 +54,17 @@ impl Cleanup {
     }
 }
 
-fn is_kept_topic(change: &RecordedChange) -> bool {
+fn is_undoable_topic_deletion(change: &RecordedChange) -> bool {
     change.action == Action::DeleteTopic && !change.has_ended()
 }
 
-/// `subscribed` has the incarnations of the topics that have subscriptions.
+/// Returns the records to remove. `subscribed` has the incarnations of the topics that have subscriptions.
 fn excess<'a>(mut changes: Vec<&'a RecordedChange>, subscribed: &HashSet<u64>) -> Vec<&'a RecordedChange> {
     let mut topics = HashMap::new();
     let mut largest_of_topic = HashMap::<u64, (u64, u64)>::new();
     for &change in &changes {
         let incarnation = change.snapshot.topic_incarnation;
-        if is_kept_topic(change) {
+        if is_undoable_topic_deletion(change) {
             topics.insert(incarnation, change);
         }
 
@@ -70,36 +72,39 @@ fn excess<'a>(mut changes: Vec<&'a RecordedChange>, subscribed: &HashSet<u64>) -
         *largest = change.backlog.unwrap_or_default().max(*largest);
     }
 
-    let companion_of =
+    let topic_deleted_with =
         |change: &RecordedChange| topics.get(&change.snapshot.topic_incarnation).filter(|topic| change.went_with(topic));
 
-    // A topic's deletion is worth as much as the backlogs that need the topic.
+    // The records to keep come first. A backlog cannot be restored without its topic, so a topic's deletion ranks with the largest
+    // backlog of that topic. Among equal backlogs, so does a subscription that was deleted with the topic.
     changes.sort_by_cached_key(|change| {
         let largest = largest_of_topic[&change.snapshot.topic_incarnation];
-        let backlog = if is_kept_topic(change) { largest } else { change.backlog.unwrap_or_default() };
-        let accident = companion_of(change).map(|_| largest);
-        Reverse((change.is_restoring(), change.is_pending(), backlog, accident, !change.has_ended(), change.at_ms))
+        let backlog = if is_undoable_topic_deletion(change) { largest } else { change.backlog.unwrap_or_default() };
+        let topic_backlog = topic_deleted_with(change).map(|_| largest);
+        Reverse((change.is_restoring(), change.is_pending(), backlog, topic_backlog, !change.has_ended(), change.at_ms))
     });
 
-    let superseding = superseding_records(&changes);
+    let newest = newest_of_repeated_names(&changes);
     let mut counts = HashMap::<(&str, Class), usize>::new();
     changes.retain(|&change| {
-        let class = match companion_of(change) {
-            Some(_) => Class::Companion,
-            None if is_kept_topic(change) && subscribed.contains(&change.resource_incarnation) => Class::SurvivedTopic,
+        let class = match topic_deleted_with(change) {
+            Some(_) => Class::DeletedWithTopic,
+            None if is_undoable_topic_deletion(change) && subscribed.contains(&change.resource_incarnation) => {
+                Class::TopicWithSubscriptions
+            }
             None if change.is_leftover() => Class::Leftover,
             None => Class::Other,
         };
 
         let count = counts.entry((change.project(), class)).or_default();
         *count += 1;
-        *count > MAX_PER_PROJECT && !superseding.contains(&change.id())
+        *count > MAX_PER_PROJECT && !newest.contains(&change.id())
     });
     changes
 }
 
-/// The ID of the newest record of each name that has several. Without it, an undo would select an earlier change.
-fn superseding_records(changes: &[&RecordedChange]) -> HashSet<u64> {
+/// For each resource name with several records, the ID of the newest. It must stay, or an undo would select an earlier change.
+fn newest_of_repeated_names(changes: &[&RecordedChange]) -> HashSet<u64> {
     let mut by_name = HashMap::<&str, Vec<&RecordedChange>>::new();
     for change in changes {
         by_name.entry(&change.resource_name).or_default().push(change);

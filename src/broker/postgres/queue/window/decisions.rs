@@ -1,4 +1,7 @@
-//! Deciding calls in the window, and replaying the decisions of other nodes.
+//! Applies leases, acks and deadline changes to the window, the part of a queue that a node keeps in memory.
+//!
+//! The node that serves a call changes its own window, and describes the change as a [`Delivery`], its *decision*. That is written
+//! to the queue's journal, and the other nodes replay it to reach the same state.
 
 use std::collections::HashSet;
 
@@ -12,9 +15,10 @@ use crate::broker::{
             journal::{Delivery, LeaseChange, Runs},
         },
     },
-    queue::{Budget, EARLY_ACKS, Need, Removed, TRANSFER, early_ack_deadline_ms},
+    queue::{Budget, EARLY_ACKS, Need, Removed, early_ack_deadline_ms},
 };
 
+/// Messages for a consumer: where each is in the log, its token, and its delivery attempt.
 type Issued = Vec<(Address, Attempt)>;
 
 /// Goes into a token's `transaction`. A failover to an asynchronous standby, or a restore, reuses sequences;
@@ -23,7 +27,8 @@ pub fn fingerprint(address: Address) -> u64 {
     address.published_ms.wrapping_mul(1_000_003).wrapping_add(address.position) & u64::from(u32::MAX)
 }
 
-fn record(changes: &mut Vec<(u64, LeaseChange, Runs)>, token: LeaseToken, change: LeaseChange) {
+/// Adds a change to a list, in which consecutive equal changes of one lease share an entry.
+fn push_change(changes: &mut Vec<(u64, LeaseChange, Runs)>, token: LeaseToken, change: LeaseChange) {
     match changes.last_mut() {
         Some((lease, last, sequences)) if (*lease, *last) == (token.lease, change) => sequences.push(token.sequence),
         _ => changes.push((token.lease, change, Runs::from_iter([token.sequence]))),
@@ -36,6 +41,7 @@ impl Window {
         Some((address, (LeaseToken { transaction: fingerprint(address), ..token }, attempt)))
     }
 
+    /// False if the token cannot be for the message that has its sequence now. See [`fingerprint`].
     pub fn is_genuine(&self, token: LeaseToken) -> bool {
         token.sequence < self.index.next_sequence()
             && self.former_position(token).is_none()
@@ -66,7 +72,7 @@ impl Window {
     /// `None` if the session `from` has no read messages.
     pub fn transfer(&mut self, from: u64, to: u64) -> Option<Delivery> {
         let (messages, _) = self.queue.transfer(from, to, &mut self.effects);
-        (messages > 0).then(|| Delivery::Lease { lease: TRANSFER, session: to, deadline_at_ms: from, sequences: Runs::default() })
+        (messages > 0).then_some(Delivery::Transfer { from, to })
     }
 
     /// Returns the dead letters and their bytes.
@@ -84,7 +90,7 @@ impl Window {
         !self.queue.config.exactly_once && changes.iter().all(|change| change.deadline_ms > 0 && is_acknowledged(change.token))
     }
 
-    /// Passes at least one decision to `record`.
+    /// Applies acks, deadline changes or releases, and returns their outcomes. Passes at least one decision to `record`.
     pub fn settle(&mut self, settlement: &Settlement, mut record: impl FnMut(Delivery)) -> Vec<Outcome> {
         self.prepare(Need::Nothing);
         let (outcomes, decision) = match settlement {
@@ -98,7 +104,7 @@ impl Window {
             }
             Settlement::Modify(changes) => self.modify(changes),
             Settlement::Release(tokens) => (Vec::new(), self.release(tokens.iter().copied())),
-            // The step defers messages itself, unless their times are outdated.
+            // The caller defers the messages, unless their times are outdated. Here, only their leases end.
             Settlement::Defer { deferrals, .. } => (Vec::new(), self.release(deferrals.iter().map(|deferral| deferral.token))),
             Settlement::Dead { tokens, forwarded } => (Vec::new(), self.settle_dead(tokens, *forwarded)),
         };
@@ -106,8 +112,9 @@ impl Window {
         outcomes
     }
 
-    /// Whether a late ack removes a message that was spilled. The window cannot tell which messages are ahead of that one, so an ack
-    /// that must keep the order does only if the message could otherwise become a dead letter.
+    /// Whether a late ack removes a message that was spilled, which means moved out of the window. The window cannot tell which
+    /// messages are ahead of a spilled one. So an ack that must keep the order removes the message only if it could otherwise
+    /// become a dead letter.
     pub fn removes_spilled(&self, token: LeaseToken, order: AckOrder) -> bool {
         order == AckOrder::Any || self.queue.is_before_last_attempt(token.attempt)
     }
@@ -132,7 +139,7 @@ impl Window {
         (order.settle(&tokens, acknowledge), removed)
     }
 
-    /// Removes the acknowledged messages that no longer have to stay. This is a decision, because earlier releases would not derive it.
+    /// Removes the acknowledged messages that no longer have to stay. The journal records this, because a replay does not derive it.
     pub fn remove_due(&mut self) -> Option<Delivery> {
         let sequences = self.queue.due_removals();
         if sequences.is_empty() {
@@ -150,7 +157,7 @@ impl Window {
         let outcomes = self.queue.modify(changes, genuine, self.now_ms, &mut self.effects, |change, extended| {
             let kind =
                 extended.map_or(LeaseChange::Nack(change.backoff), |deadline_at_ms| LeaseChange::Extend { deadline_at_ms });
-            record(&mut made, change.token, kind);
+            push_change(&mut made, change.token, kind);
         });
         (outcomes, Delivery::Modify(made))
     }
@@ -159,13 +166,13 @@ impl Window {
         let mut made = Vec::new();
         for token in tokens {
             if self.queue.release(token, &mut self.effects) {
-                record(&mut made, token, LeaseChange::Release);
+                push_change(&mut made, token, LeaseChange::Release);
             }
         }
         Delivery::Modify(made)
     }
 
-    /// There is no decision if no lease has changed.
+    /// Applies the action to the unread leases, and returns the state that each had. There is no decision if none has changed.
     pub fn change_unread(&mut self, tokens: &[LeaseToken], action: UnreadAction) -> (Vec<LeaseState>, Option<Delivery>) {
         self.prepare(Need::Nothing);
 
@@ -176,7 +183,7 @@ impl Window {
             }
             self.queue.change_unread(*token, action, self.now_ms, &mut self.effects, |renewed| {
                 let kind = renewed.map_or(LeaseChange::Release, |deadline_at_ms| LeaseChange::Extend { deadline_at_ms });
-                record(&mut made, *token, kind);
+                push_change(&mut made, *token, kind);
             })
         };
         let states = tokens.iter().map(change).collect();
@@ -200,9 +207,10 @@ impl Window {
         decision
     }
 
+    /// Applies a decision from the journal.
     pub fn replay(&mut self, decision: &Delivery) {
         match decision {
-            Delivery::Lease { lease: TRANSFER, session, deadline_at_ms: from, .. } => _ = self.transfer(*from, *session),
+            Delivery::Transfer { from, to } => _ = self.transfer(*from, *to),
             Delivery::Lease { session: EARLY_ACKS, sequences, .. } => {
                 self.queue.replay_early_acks(sequences.iter(), self.now_ms, &mut self.effects);
             }
