@@ -61,9 +61,28 @@ func connectLean(nodes []string, fail func(error)) system {
 	l := &lean{admin: connectPubSub(nodes), publishHeaders: make([][]hpack.HeaderField, *topics), fail: fail}
 	for n := range l.clients {
 		node := nodes[n%len(nodes)]
-		l.clients[n] = leanClient{node: node, token: signToken(), publishers: dialPool(node), subscribers: dialPool(node)}
+		l.clients[n] = leanClient{node: node, token: signToken(), publishers: newPool(), subscribers: newPool()}
 	}
+
+	l.dialShuffled()
 	return l
+}
+
+// dialShuffled fills the pools in a random order. A node gives each connection to one thread, so a regular order could put all
+// subscribers on the same thread.
+func (l *lean) dialShuffled() {
+	var dials []func()
+	for _, client := range l.clients {
+		for _, connections := range []pool{client.publishers, client.subscribers} {
+			for n := range connections {
+				dials = append(dials, func() { connections[n] = dial(client.node, *keyFile != "") })
+			}
+		}
+	}
+
+	for _, n := range random.New(random.NewPCG(*dialSeed, 0)).Perm(len(dials)) {
+		dials[n]()
+	}
 }
 
 // signToken returns a token that is valid for an hour, or nothing without a key.
@@ -77,17 +96,13 @@ func signToken() string {
 	return must(signer.Token(ctx)).Value
 }
 
-func dialPool(node string) pool {
+// newPool returns a pool whose connections are still to be dialed.
+func newPool() pool {
 	// Google's client has no pool for an emulator.
 	if *keyFile == "" {
-		return pool{dial(node, false)}
+		return make(pool, 1)
 	}
-
-	connections := make(pool, min(runtime.GOMAXPROCS(0), maxPoolSize))
-	for n := range connections {
-		connections[n] = dial(node, true)
-	}
-	return connections
+	return make(pool, min(runtime.GOMAXPROCS(0), maxPoolSize))
 }
 
 func (p pool) pick() *connection { return p[random.IntN(len(p))] }

@@ -32,6 +32,7 @@ var (
 	replicas  = flag.Int("replicas", 1, "copies of each stream; NATS only")
 	volatile  = flag.Bool("volatile", false, "the server drops the messages of a subscription that has no stream yet")
 	isLean    = flag.Bool("lean", false, "imitate Google's client for less CPU time, without -feature and -streams; Landline only")
+	dialSeed  = flag.Uint64("dial-seed", 1, "seeds the order in which -lean opens its connections")
 	p99Limit  = flag.Duration("p99-limit", 0, "measure latency from the scheduled time, and end a round once its p99 must exceed this")
 )
 
