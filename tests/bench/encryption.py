@@ -2,7 +2,7 @@
 """Measures what encryption costs: 1 KB messages, 100 per request, are published, delivered and acknowledged on each broker.
 
 An installation with a default key and one without take turns. The CPU time is that of the node and its broker. The target for the
-median of the rounds' ratios is 1.25. Prints lines of JSON, and fails above the target.
+median of the rounds' differences is 3 µs per message. Prints lines of JSON, and fails above the target.
 
 LANDLINE_BINARY names an optimized binary. Needs redis-server and PostgreSQL.
 """
@@ -20,7 +20,7 @@ from comparison.target import cpu_seconds
 from deduplication import BROKERS, start
 from postgres import bench
 
-TARGET = 1.25
+TARGET_MICROSECONDS = 3
 KEY = "projects/bench/locations/global/keyRings/landline/cryptoKeys/default"
 
 
@@ -33,7 +33,7 @@ def measure(node: servers.Process, broker_pids: list[int], messages: int) -> flo
 
 
 def run(broker: str, messages: int, rounds: int) -> bool:
-    """Returns whether the ratio reaches the target."""
+    """Returns whether the added CPU time is within the target."""
     with contextlib.ExitStack() as stack:
         keys = f"{stack.enter_context(tempfile.TemporaryDirectory())}/keys.yaml"
         create = ["encryption-keys", "create", KEY, "--default", "--set", f"ENCRYPTION_KEYS_FILE={keys}"]
@@ -46,14 +46,16 @@ def run(broker: str, messages: int, rounds: int) -> bool:
                 costs[name].append(measure(*installations[name], messages))
 
     ratios = sorted(keyed / plain for keyed, plain in zip(costs["with"], costs["without"], strict=True))
+    added = statistics.median(keyed - plain for keyed, plain in zip(costs["with"], costs["without"], strict=True))
     line = {
         "broker": broker,
         "cpu_us_per_message": {name: round(statistics.median(turns), 2) for name, turns in costs.items()},
+        "added_cpu_us": round(added, 2),
         "ratio": round(statistics.median(ratios), 3),
         "range": [round(ratios[0], 3), round(ratios[-1], 3)],
     }
     print(json.dumps(line), flush=True)
-    return statistics.median(ratios) <= TARGET
+    return added <= TARGET_MICROSECONDS
 
 
 def main() -> None:
@@ -64,7 +66,7 @@ def main() -> None:
     options = parser.parse_args()
     results = [run(broker, options.messages, options.rounds) for broker in options.brokers]
     if not all(results):
-        sys.exit(f"a ratio is above {TARGET}")
+        sys.exit(f"a difference is above {TARGET_MICROSECONDS} µs")
 
 
 if __name__ == "__main__":

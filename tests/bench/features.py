@@ -16,7 +16,7 @@ import sys
 
 import readme
 from breadth import operations
-from breadth.cases import CASES, Case
+from breadth.cases import CASES, Case, Limit
 from breadth.sample import Run, Sample
 from comparison import conditions
 from comparison.markdown import number, table
@@ -73,18 +73,44 @@ def message_row(
     lowest = float("inf")
     for system in systems:
         figures = []
+        target = case.target_on(system)
         for binary in binaries:
             own, plain = samples.get((name, system, binary)), samples.get((case.plain or "", system, binary))
             text = number(statistics.median(sample.per_second for sample in own)) if own else ""
             if own and plain:
                 share = ratio(own, plain, case.by_cpu)
-                text = f"**{text} ({share:.2f})**" if share < (case.target or 0) else f"{text} ({share:.2f})"
-                lowest = min(lowest, share / (case.target or 0.5)) if binary == BINARY else lowest
+                text = f"**{text} ({share:.2f})**" if share < (target or 0) else f"{text} ({share:.2f})"
+                lowest = min(lowest, share / (target or 0.5)) if binary == BINARY else lowest
             figures.append(text)
         cells.append(" → ".join(filter(None, figures)))
 
     plain_name = f"`{case.plain}`{', by CPU time' if case.by_cpu else ''}" if case.plain else ""
-    return lowest, [f"`{name}`: {case.title}", *cells, plain_name, f"{case.target:.2f}" if case.target else ""]
+    return lowest, [f"`{name}`: {case.title}", *cells, plain_name, targets(case)]
+
+
+def targets(case: Case) -> str:
+    usual = [f"{case.target:.2f}"] if case.target else []
+    own = [f"{system.split(',')[0]}: {f'{target:.2f}' if target else 'none'}" for system, target in case.own_targets.items()]
+    return "; ".join(usual + own)
+
+
+def limit_row(name: str, limit: Limit, samples: Samples, systems: list[str], binaries: list[pathlib.Path]) -> list[str]:
+    """A cost above its limit is bold. A cell is empty if there is nothing to judge, as for a relative limit with one binary."""
+
+    def cost(system: str, binary: pathlib.Path) -> float:
+        return statistics.median(map(limit.cost, samples[name, system, binary]))
+
+    def cell(system: str) -> str:
+        if system not in limit.systems or (limit.is_relative and len(binaries) == 1):
+            return ""
+
+        own, unit = cost(system, BINARY), cost(system, binaries[0]) if limit.is_relative else 1
+        if not own or not unit:
+            return ""
+        return f"**{own / unit:.2f}**" if own / unit > limit.most else f"{own / unit:.2f}"
+
+    title = f"{limit.title}, relative to the older binary" if limit.is_relative else limit.title
+    return [f"`{name}`: {title}", *map(cell, systems), f"{limit.most:.2f}"]
 
 
 def operation_row(name: str, samples: Samples, systems: list[str], binaries: list[pathlib.Path]) -> tuple[float, list[str]]:
@@ -97,15 +123,24 @@ def operation_row(name: str, samples: Samples, systems: list[str], binaries: lis
     return -max(cell(system, BINARY)[0] for system in systems), [operations.title(name), *cells]
 
 
+def worst_first(rows: list[tuple[float, list[str]]]) -> list[list[str]]:
+    return [row for _, row in sorted(rows, key=lambda row: row[0])]
+
+
 def report(samples: Samples, systems: list[str], binaries: list[pathlib.Path]) -> str:
     names = {name for name, _, _ in samples}
     messages = [message_row(name, case, samples, systems, binaries) for name, case in CASES.items() if name in names]
     others = [operation_row(name, samples, systems, binaries) for name in operations.PAGES + operations.COMMANDS if name in names]
-    tables = [
-        (["Messages per second (ratio)", *systems, "Compared with", "Target"], messages),
-        ([f"Milliseconds at {GROWTH} times the usual size (growth)", *systems], others),
+    limits = [
+        limit_row(name, case.limit, samples, systems, binaries) for name, case in CASES.items() if case.limit and name in names
     ]
-    return "\n\n".join(table(head, (row for _, row in sorted(rows, key=lambda row: row[0]))) for head, rows in tables if rows)
+
+    tables = [
+        (["Messages per second (ratio)", *systems, "Compared with", "Target"], worst_first(messages)),
+        (["Cost per message", *systems, "At most"], [row for row in limits if any(row[1:-1])]),
+        ([f"Milliseconds at {GROWTH} times the usual size (growth)", *systems], worst_first(others)),
+    ]
+    return "\n\n".join(table(head, rows) for head, rows in tables if rows)
 
 
 def slower(samples: Samples, before: pathlib.Path) -> list[str]:

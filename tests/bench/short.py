@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the benchmarks at a small size, to show that they still work. Their results mean nothing at that size.
 
-A benchmark passes if it succeeds, or if it ends by reporting only that it missed a target for a ratio. `tests/run scheduled`
+A benchmark passes if it succeeds, or if it ends by reporting only that it missed a target for its speed. `tests/run scheduled`
 starts the others itself: neighbours.py has a step, and emulator.py and hotspots.py need tools that a machine may lack.
 """
 
@@ -49,7 +49,7 @@ ARGUMENTS = {
     "team_lists": "--subscriptions 100 --rounds 1",
     "training": "--seconds 1",
 }
-MISSED_RATIO = re.compile(r"a ratio is (above|below) [\d.]+")
+MISSED_TARGET = re.compile(r"a (ratio|difference) is (above|below) [\d.]+( µs)?")
 
 
 def passes(script: Path, arguments: list[str]) -> bool:
@@ -60,7 +60,7 @@ def passes(script: Path, arguments: list[str]) -> bool:
             print(line, end="", file=sys.stderr, flush=True)
             last_line = line.rstrip()
 
-    return process.returncode == 0 or MISSED_RATIO.fullmatch(last_line) is not None
+    return process.returncode == 0 or MISSED_TARGET.fullmatch(last_line) is not None
 
 
 def main() -> None:

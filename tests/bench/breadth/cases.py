@@ -3,10 +3,21 @@
 import dataclasses
 from collections.abc import Callable
 
-from comparison.systems import BROKERS, POSTGRES
+from comparison.systems import BROKERS, POSTGRES, REDIS
 
-from .messages import DEAD_LETTERS, NACK, Traffic, bare_insert, bare_javascript, forwarding, nats_fetch, transform
+from .messages import DEAD_LETTERS, NACK, Traffic, bare_insert, forwarding, in_memory, nats_fetch, transform
 from .sample import PROJECT, Run, Sample, output_of
+
+
+@dataclasses.dataclass(frozen=True)
+class Limit:
+    """A target for what a message costs. Less is better. A relative limit is a fraction of the cost in release 0.10.0."""
+
+    title: str
+    cost: Callable[[Sample], float]
+    most: float
+    is_relative: bool = False
+    systems: tuple[str, ...] = BROKERS
 
 
 @dataclasses.dataclass(frozen=True)
@@ -19,6 +30,12 @@ class Case:
     target: float | None = 0.5
     by_cpu: bool = False
     systems: tuple[str, ...] = BROKERS
+    # By system. These override `target`.
+    own_targets: dict[str, float | None] = dataclasses.field(default_factory=dict)
+    limit: Limit | None = None
+
+    def target_on(self, system: str) -> float | None:
+        return self.own_targets.get(system, self.target)
 
     def can_run(self, run: Run) -> bool:
         """An older binary may lack encryption."""
@@ -41,19 +58,29 @@ FILTER = {"filter": "attributes:id"}
 SINGLY = "-batch=1 -workers=1"
 MIXED = "-keys=100 -mixed"
 LARGE = "-bytes=1000000 -batch=1"
+PULL_ONE = Traffic(5000, consume="-via=grpc -batch=1")
+IDENTITY = transform("")
+PARSING = transform("const event = JSON.parse(message.data); event.id += 1; message.data = JSON.stringify(event);")
 
 CASES = {
     "stream": reference("StreamingPull; a backlog of 200,000 that was published in batches of 100", Traffic()),
     "short": Case("A backlog of 20,000", Traffic(20_000)),
     "long": Case("A backlog of a million", Traffic(1_000_000)),
-    "singly": Case("A backlog that was published one message at a time", Traffic(10_000, SINGLY)),
+    "singly": Case(
+        "A backlog that was published one message at a time",
+        Traffic(10_000, SINGLY),
+        own_targets={REDIS: None},
+        limit=Limit("The broker's CPU time", lambda sample: sample.broker_cpu, 0.5, is_relative=True, systems=(REDIS,)),
+    ),
     "tens": Case("A backlog that was published in batches of 10", Traffic(50_000, "-batch=10 -workers=1")),
     "one-key-one-stream": Case(
         "One ordering key, one stream", Traffic(100_000, "-keys=1", "-via=stream -workers=1", {}, ORDERED)
     ),
     "one-key": Case("One ordering key, four streams", Traffic(100_000, "-keys=1", subscription=ORDERED), "one-key-one-stream"),
     "keys": Case("100 ordering keys, one in each request", Traffic(100_000, "-keys=100", subscription=ORDERED)),
-    "mixed-keys": Case("100 ordering keys in each request", Traffic(100_000, MIXED, subscription=ORDERED), target=None),
+    "mixed-keys": Case(
+        "100 ordering keys in each request", Traffic(100_000, MIXED, subscription=ORDERED), target=None, own_targets={REDIS: 0.25}
+    ),
     "many-keys": Case(
         "An ordering key for each message", Traffic(100_000, "-keys=999999 -mixed", subscription=ORDERED), target=None
     ),
@@ -62,28 +89,39 @@ CASES = {
     "filter": Case("A filter that matches every message", Traffic(subscription=FILTER)),
     "delayed": Case("Delayed delivery, all due", Traffic(subscription={"labels": {"landline-deliver-at": "at"}})),
     "encrypted": Case("Encryption", Traffic(is_encrypted=True)),
-    "backoff": Case("Every message is nacked into a backoff", Traffic(100_000, consume=NACK, subscription=BACKOFF)),
+    "backoff": Case(
+        "Every message is nacked into a backoff", Traffic(100_000, consume=NACK, subscription=BACKOFF), own_targets={REDIS: 0.3}
+    ),
     "dead-letters": Case(
         "Deliveries, if every message is nacked until it is dead-lettered",
         Traffic(30_000, consume=NACK, subscription=DEAD_LETTERS, deliveries_per_message=5),
+        own_targets={REDIS: 0.2},
     ),
     "forwarding": Case("Messages that fail five times and arrive on the dead-letter topic", forwarding, "dead-letters", None),
-    "javascript": reference("Computed: `stream`, plus the bare JavaScript engine's time for `transform`", bare_javascript),
+    "identity": Case(
+        "A subscription's transform only returns each message",
+        Traffic(50_000, subscription=IDENTITY),
+        target=None,
+        limit=Limit("The node's CPU time", lambda sample: sample.node_cpu, 0.5, is_relative=True),
+    ),
     "transform": Case(
-        "A subscription's transform parses each message", Traffic(50_000, subscription=transform()), "javascript", 1 / 1.3, True
+        "A subscription's transform parses each message", Traffic(50_000, subscription=PARSING), "identity", 0.5, True
     ),
     "pull": Case("Pull in batches of 100", Traffic(100_000, consume="-via=grpc"), target=None),
     "pull-rest": Case("Pull over REST", Traffic(100_000, consume="-via=rest"), "pull", 1 / 1.5, True),
     "pull-gzip": Case("Pull over REST with gzip", Traffic(100_000, consume="-via=rest -gzip"), "pull-rest", None, True),
     "nats-fetch": reference("NATS with fsync: fetch and ack one message; it confirms acks before it writes them", nats_fetch),
-    "pull-one": Case("Pull one message and ack it", Traffic(5000, consume="-via=grpc -batch=1"), "nats-fetch", 2),
+    "pull-one-memory": Case("`memory:`, in every column: pull one message and ack it", in_memory(PULL_ONE), "nats-fetch", 1),
+    "pull-one": Case("Pull one message and ack it", PULL_ONE, None, None, limit=Limit("Syncs", lambda sample: sample.syncs, 1.2)),
     "pull-one-rest": Case("Pull one message over REST", Traffic(5000, consume="-via=rest -batch=1"), "pull-one"),
     "large": reference("StreamingPull, 1 MB messages", Traffic(200, LARGE)),
     "large-pull": Case("Pull, 1 MB messages", Traffic(200, LARGE, "-via=grpc -batch=1"), "large"),
     "large-rest": Case("Pull over REST, 1 MB messages", Traffic(200, LARGE, "-via=rest -batch=1"), "large-pull"),
     "push": reference("Push", Traffic(50_000, consume="push")),
     "push-singly": Case("Push of a backlog that was published one message at a time", Traffic(10_000, SINGLY, "push"), "push"),
-    "push-keys": Case("Push with 100 ordering keys", Traffic(20_000, "-keys=100", "push", {}, ORDERED), "push"),
+    "push-keys": Case(
+        "Push with 100 ordering keys", Traffic(20_000, "-keys=100", "push", {}, ORDERED), "push", own_targets={REDIS: 0.6}
+    ),
     "push-mixed-keys": Case("Push with 100 ordering keys in each request", Traffic(20_000, MIXED, "push", {}, ORDERED), "push"),
     "publish": reference("Publish in batches of 100", Traffic(consume=None)),
     "publish-rest": publishing("Publish over REST", Traffic(100_000, "-via=rest"), target=None),
@@ -91,7 +129,7 @@ CASES = {
     "publish-filter": publishing("Publish to a filter", Traffic(subscription=FILTER)),
     "publish-schema": publishing("Publish with an Avro schema", Traffic(topic=SCHEMA)),
     "publish-encrypted": publishing("Publish with encryption", Traffic(is_encrypted=True)),
-    "publish-transform": publishing("Publish through a transform", Traffic(50_000, topic=transform()), target=None),
+    "publish-transform": publishing("Publish through a transform", Traffic(50_000, topic=PARSING), target=None),
     "publish-duplicates": publishing(
         "Publish with duplicate detection", Traffic(50_000, topic={"labels": {"landline-deduplicate-by": "id"}}), target=None
     ),

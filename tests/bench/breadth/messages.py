@@ -5,11 +5,12 @@ import dataclasses
 import os
 import tempfile
 import time
+from collections.abc import Callable
 from typing import Any
 
 import psycopg
 from comparison import endpoint
-from comparison.systems import NATS_SYNC
+from comparison.systems import MEMORY, NATS_SYNC
 
 from .sample import PROJECT, Run, Sample, output_of
 
@@ -75,6 +76,11 @@ def forwarding(run: Run) -> Sample:
         return node.measure(messages, fail_and_receive)
 
 
+def in_memory(traffic: Traffic) -> Callable[[Run], Sample]:
+    """Runs on `memory:`, whichever system's turn it is."""
+    return lambda run: traffic(dataclasses.replace(run, system=MEMORY))
+
+
 def nats_fetch(run: Run) -> Sample:
     """Each worker fetches one message, and waits for the confirmation of its ack."""
     with run.systems.start(NATS_SYNC) as target:
@@ -107,21 +113,7 @@ def bare_insert(run: Run) -> Sample:
     return Sample(count * WORKERS / seconds)
 
 
-def transform(repeats: int = 1) -> dict[str, Any]:
-    """A function that parses and rewrites its message this many times."""
-    code = f"""function f(message) {{
-        for (let i = 0; i < {repeats}; i++) {{
-            const event = JSON.parse(message.data);
-            event.id += 1;
-            message.data = JSON.stringify(event);
-        }}
-        return message;
-    }}"""
+def transform(body: str) -> dict[str, Any]:
+    """The settings for a function that runs this code and returns its message."""
+    code = f"function f(message) {{ {body} return message; }}"
     return {"messageTransforms": [{"javascriptUdf": {"functionName": "f", "code": code}}]}
-
-
-def bare_javascript(run: Run) -> Sample:
-    """A plain delivery, plus the CPU time that one more repetition adds inside the function."""
-    plain, once, often = (Traffic(30_000, subscription=settings)(run) for settings in ({}, transform(), transform(9)))
-    engine = (often.node_cpu - once.node_cpu) / 8
-    return Sample(1e6 / (1e6 / plain.per_second + engine), plain.node_cpu + engine, plain.broker_cpu)

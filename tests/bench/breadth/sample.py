@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from comparison import syncs
 from comparison.systems import Systems
 from comparison.target import Target, cpu_seconds
 from programs import go_program
@@ -26,6 +27,8 @@ class Sample:
     # Microseconds for each unit of work.
     node_cpu: float = 0
     broker_cpu: float = 0
+    # Of the whole disk, for each unit of work. 0 if the kernel does not count them.
+    syncs: float = 0
 
     @property
     def cpu(self) -> float:
@@ -78,11 +81,12 @@ class Node:
         """`step` does `count` units of work. It returns its own measure of the time, if it has one."""
         pids = (self.target.server.pid, self.target.broker_pid)
         with self.profiled() if self.run.profiles else contextlib.nullcontext():
+            earlier_syncs = syncs.count()
             before = [cpu_seconds(pid) for pid in pids]
             started = time.monotonic()
             seconds = step() or time.monotonic() - started
-            cpu = [(cpu_seconds(pid) - earlier) * 1e6 / count for pid, earlier in zip(pids, before, strict=True)]
-        return Sample(count / seconds, *cpu)
+            node, broker = ((cpu_seconds(pid) - earlier) * 1e6 / count for pid, earlier in zip(pids, before, strict=True))
+            return Sample(count / seconds, node, broker, (syncs.count() - earlier_syncs) / count)
 
     @contextlib.contextmanager
     def profiled(self) -> Iterator[None]:

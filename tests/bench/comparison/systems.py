@@ -16,7 +16,7 @@ from .target import Target
 
 BASELINE, NO_SYNC, FSYNC = "Transport baseline", "Embedded, no sync", "Embedded, fsync"
 NATS, NATS_SYNC, REDIS, POSTGRES = "NATS, no sync", "NATS, fsync", "Redis, fsync", "PostgreSQL, fsync"
-DISTANT_REDIS = "Redis, fsync, 10 ms away"
+DISTANT_REDIS, MEMORY = "Redis, fsync, 10 ms away", "Memory"
 BROKERS = (FSYNC, REDIS, POSTGRES)
 ALL = (BASELINE, NO_SYNC, NATS, FSYNC, NATS_SYNC, REDIS, POSTGRES)
 # No benchmark reaches these limits.
@@ -97,7 +97,7 @@ class Systems(contextlib.ExitStack):
                 server = landline(url, settings | (secure(directory) if tls else {}), binary=binary)
             stack.callback(server.kill)
             target = Target(server, directory, broker_pid, tls=tls, nats=name in (NATS, NATS_SYNC))
-            if name in (NO_SYNC, DISTANT_REDIS, *BROKERS):
+            if name in (NO_SYNC, MEMORY, DISTANT_REDIS, *BROKERS):
                 wait_until_ready(target)
             elif name == BASELINE:
                 # It listens before it has started, and has no health service.
@@ -111,6 +111,8 @@ class Systems(contextlib.ExitStack):
             stack.callback(redis.kill)
             port = delaying_relay(redis.port, 0.01) if name == DISTANT_REDIS else redis.port
             return f"redis://127.0.0.1:{port}", redis.pid
+        if name == MEMORY:
+            return "memory:", None
         if name != POSTGRES:
             return f"embedded:{directory}/data", None
         if self.database is None:
