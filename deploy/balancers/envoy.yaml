@@ -1,5 +1,4 @@
-# Envoy in front of two nodes. A ring hash of the client's address keeps all its requests on one node, which
-# EXACTLY_ONCE_SCOPE=node needs. This file has never been run. See docs/operating/load-balancers.md.
+# Envoy in front of two nodes. This file has never been run. See docs/operating/load-balancers.md.
 static_resources:
   listeners:
     - address: {socket_address: {address: 0.0.0.0, port_value: 8085}}
@@ -23,8 +22,9 @@ static_resources:
                           route:
                             cluster: nodes
                             timeout: 0s
-                            # Clients behind one NAT or proxy share a node. With the default scope, remove hash_policy
-                            # and lb_policy to spread requests over all nodes.
+                            # A Node.js worker keeps its limit only if its next stream reaches the same node. To spread a
+                            # client's requests over all nodes, remove hash_policy and lb_policy, unless
+                            # EXACTLY_ONCE_SCOPE is node.
                             hash_policy:
                               - connection_properties: {source_ip: true}
                 http_filters:

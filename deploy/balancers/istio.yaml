@@ -1,5 +1,4 @@
-# Istio in front of the Service, with sticky routing for EXACTLY_ONCE_SCOPE=node.
-# This file has never been run. See docs/operating/load-balancers.md.
+# Istio in front of the Service. This file has never been run. See docs/operating/load-balancers.md.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:
@@ -13,7 +12,8 @@ spec:
         idleTimeout: 1h
         # Ends the requests to a node that is unreachable. Add it if your version of Istio has the field, as 1.32 does.
         # http2KeepAlive: {interval: 5s, timeout: 5s}
-    # Clients behind one NAT or proxy share a node. With the default scope, remove loadBalancer to spread requests over all nodes.
+    # A Node.js worker keeps its limit only if its next stream reaches the same node. To spread a client's requests over all
+    # nodes, remove loadBalancer, unless EXACTLY_ONCE_SCOPE is node.
     loadBalancer:
       consistentHash:
         useSourceIp: true

@@ -86,8 +86,8 @@ http:
   services:
     nodes:
       loadBalancer:
-        # EXACTLY_ONCE_SCOPE=node needs all requests of a client on one node, so the client's address is hashed. With the
-        # default scope, remove this line to spread them over all nodes.
+        # A Node.js worker keeps its limit only if its next stream reaches the same node, so the client's address is hashed. To
+        # spread a client's requests over all nodes, remove this line, unless EXACTLY_ONCE_SCOPE is node.
         strategy: hrw
         serversTransport: nodes
         servers:

@@ -109,6 +109,19 @@ class NginxTcp(unittest.TestCase):
         self.assertGreater(60 * int(minutes), rust_seconds(LIVENESS, "PING_INTERVAL") + rust_seconds(CONNECTION, "PING_TIMEOUT"))
 
 
+class StickyFiles(unittest.TestCase):
+    def test_each_differs_from_its_plain_file_only_in_how_it_chooses_a_node(self) -> None:
+        choice = ("balance ", "hash", "stick", "tcp-request content track-sc0 ", "least_conn", "zone ")
+
+        def other_directives(name: str) -> list[str]:
+            lines = (line.strip() for line in (FILES / name).read_text().splitlines())
+            return [line for line in lines if line and not line.startswith(("#", *choice))]
+
+        for plain, sticky in [("haproxy.cfg", "haproxy-sticky.cfg"), ("nginx-tcp.conf", "nginx-tcp-sticky.conf")]:
+            with self.subTest(sticky):
+                self.assertEqual(other_directives(sticky), other_directives(plain))
+
+
 class TraefikTcp(unittest.TestCase):
     def setUp(self) -> None:
         self.config = yaml.safe_load((FILES / "traefik-tcp.yaml").read_text())

@@ -16,6 +16,7 @@ from support import ROOT, Node, Postgres, RedisProcess, fetch, free_port, http_s
 CLOSE_SECONDS = 20
 # Traefik notices a stopping node only by its health check.
 TRAEFIK_DRAIN_DELAY_SECONDS = 3
+HAVE_A_STICKY_FILE = ("haproxy", "nginx-tcp")
 
 
 @dataclass(frozen=True)
@@ -115,7 +116,7 @@ class Deployment:
     def start_balancer(self, balancer: str, is_sticky: bool, nodes: list[str], folder: Path) -> str:
         folder.mkdir()
         address, rest_address = (f"127.0.0.1:{free_port()}" for _ in range(2))
-        command, changes, in_turn = self.recipe(balancer, folder, address, rest_address)
+        command, changes, in_turn = self.recipe(balancer, is_sticky, folder, address, rest_address)
 
         changes |= {"node-a:8085": nodes[0], "node-b:8085": nodes[-1]} | ({} if is_sticky else in_turn)
         configure(Path(command[-1]), changes)
@@ -128,20 +129,20 @@ class Deployment:
         wait_until(lambda: http_status(url) == 200, balancer, log_file.read_text, interval=0.2)
         return address
 
-    def recipe(self, balancer: str, folder: Path, address: str, rest_address: str) -> tuple[list, dict, dict]:
+    def recipe(self, balancer: str, is_sticky: bool, folder: Path, address: str, rest_address: str) -> tuple[list, dict, dict]:
         """The command, which ends with the file; the patterns to replace in it; and those that make it use the nodes in turn."""
+        name = f"{balancer}-sticky" if is_sticky and balancer in HAVE_A_STICKY_FILE else balancer
         if balancer == "haproxy":
             changes = {"bind :8085": f"bind {address}", "port 9090": f"port {self.admin_port}"}
-            in_turn = {"(?s)balance source.*track-sc0 src": "balance roundrobin"}
-            return ["haproxy", "-db", "-f", folder / "haproxy.cfg"], changes, in_turn
+            return ["haproxy", "-db", "-f", folder / f"{name}.cfg"], changes, {"balance leastconn": "balance roundrobin"}
 
         if balancer.startswith("nginx"):
             changes = {"listen 8085": f"listen {address}", "worker_rlimit_nofile.*": "daemon off; master_process off; pid pid;"}
             if balancer == "nginx":
                 paths = "".join(f" {kind}_temp_path {kind};" for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"])
                 changes |= {"listen 8086": f"listen {rest_address}", "access_log off;": f"access_log off;{paths}"}
-            in_turn = {r"hash \$remote_addr consistent;": ""}
-            return ["nginx", "-p", folder, "-e", "stderr", "-c", folder / f"{balancer}.conf"], changes, in_turn
+            in_turn = {r"hash \$remote_addr consistent;" if balancer == "nginx" else "least_conn;": ""}
+            return ["nginx", "-p", folder, "-e", "stderr", "-c", folder / f"{name}.conf"], changes, in_turn
 
         file = folder / f"{balancer}.yaml"
         changes = {'":8085"': address, "/etc/traefik/traefik.yaml": str(file)}

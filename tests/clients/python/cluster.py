@@ -83,10 +83,12 @@ class Node(Server):
 class HAProxy(Process):
     """HAProxy with the recipe, its names and ports exchanged."""
 
+    FILE = "haproxy.cfg"
+
     def __init__(self, folder: pathlib.Path, nodes: list[Node]):
         port = free_port()
         self.address = self.rest = f"127.0.0.1:{port}"
-        text = (RECIPES / "haproxy.cfg").read_text(encoding="utf-8")
+        text = (RECIPES / self.FILE).read_text(encoding="utf-8")
         assert text.count("bind :8085") == text.count("port 9090") == 1
         text = text.replace("bind :8085", f"bind {self.address}").replace("port 9090", f"port {nodes[0].admin.rsplit(':', 1)[1]}")
         servers = re.findall(r"(?m)^    server node-a .*\n|^    server node-b .*\n", text)
@@ -98,6 +100,10 @@ class HAProxy(Process):
         config.write_text(text, encoding="utf-8")
         super().__init__(["haproxy", "-db", "-f", str(config)], folder / "haproxy.log")
         self.wait_until_ready()
+
+
+class StickyHAProxy(HAProxy):
+    FILE = "haproxy-sticky.cfg"
 
 
 class Nginx(Process):
@@ -129,13 +135,19 @@ class Nginx(Process):
 class NginxTcp(Nginx):
     """nginx with the shipped file that passes TCP through, in front of two nodes."""
 
+    FILE = "nginx-tcp.conf"
+
     def __init__(self, folder: pathlib.Path, nodes: list[Node]):
         self.address = self.rest = f"127.0.0.1:{free_port()}"
-        config = configure("nginx-tcp.conf", folder, nodes, {"listen 8085": f"listen {self.address}"})
+        config = configure(self.FILE, folder, nodes, {"listen 8085": f"listen {self.address}"})
 
         command = ["nginx", "-c", str(config), "-p", str(folder), "-g", "daemon off; pid nginx.pid; error_log stderr;"]
         Process.__init__(self, command, folder / "nginx.log")
         self.wait_until_ready()
+
+
+class StickyNginxTcp(NginxTcp):
+    FILE = "nginx-tcp-sticky.conf"
 
 
 class Traefik(Process):
@@ -166,7 +178,10 @@ class TraefikTcp(Traefik):
         return {"port: 9090": f"port: {nodes[0].admin.rsplit(':', 1)[1]}"}
 
 
-BALANCERS = {"haproxy": HAProxy, "nginx": Nginx, "nginx-tcp": NginxTcp, "traefik": Traefik, "traefik-tcp": TraefikTcp}
+PLAIN = {"haproxy": HAProxy, "nginx-tcp": NginxTcp, "traefik-tcp": TraefikTcp}
+# These choose the node by the client's address.
+STICKY = {"haproxy-sticky": StickyHAProxy, "nginx-tcp-sticky": StickyNginxTcp, "nginx": Nginx, "traefik": Traefik}
+BALANCERS = PLAIN | STICKY
 
 
 class Cluster:

@@ -1,4 +1,4 @@
-"""Balancers pin a client to a node, so that the `node` scope of exactly-once delivery works behind them."""
+"""The load balancers' shipped files. The sticky ones run with the `node` scope of exactly-once delivery."""
 
 import base64
 import http.client
@@ -16,18 +16,21 @@ import grpc
 import pytest
 from google.pubsub_v1 import AcknowledgeRequest, PublishRequest, PullRequest, PullResponse, ReceivedMessage, StreamingPullRequest
 
-from cluster import BALANCERS, Cluster, Traefik, TraefikTcp
+from cluster import BALANCERS, PLAIN, STICKY, Cluster, Traefik, TraefikTcp
 from conftest import Clients
 from support import fetch, http_status, wait_until
 
 SUBSCRIPTIONS = 12
-# Traefik cannot hash the address of a TCP client.
-sticky = pytest.mark.parametrize("cluster", [name for name in BALANCERS if name != "traefik-tcp"], indirect=True)
+sticky = pytest.mark.parametrize("cluster", STICKY, indirect=True)
+
+
+def scope(balancer: str) -> dict[str, str]:
+    return {"CONNECTORS_GCP_EXACTLY_ONCE_SCOPE": "node"} if balancer in STICKY else {}
 
 
 @pytest.fixture(params=BALANCERS)
 def cluster(request, tmp_path):
-    with Cluster(tmp_path, 2, {"CONNECTORS_GCP_EXACTLY_ONCE_SCOPE": "node"}) as made:
+    with Cluster(tmp_path, 2, scope(request.param)) as made:
         made.behind(BALANCERS[request.param])
         yield made
 
@@ -123,6 +126,7 @@ def test_a_client_that_omits_the_header_stays_on_its_node(cluster, user_agent, p
     clients.subscriber.close()
 
 
+@sticky
 def test_another_node_would_refuse(cluster):
     """Without this the tests above would prove nothing."""
     clients = Clients(cluster.balancer.address)
@@ -213,13 +217,35 @@ def backlog(cluster: Cluster) -> str:
     return subscription["name"]
 
 
-@pytest.mark.parametrize(("cluster", "count"), [("haproxy", 1), ("nginx-tcp", 1), ("traefik-tcp", 2)], indirect=["cluster"])
+@pytest.mark.parametrize(
+    ("cluster", "count"),
+    [("haproxy", 2), ("nginx-tcp", 2), ("traefik-tcp", 2), ("haproxy-sticky", 1), ("nginx-tcp-sticky", 1)],
+    indirect=["cluster"],
+)
 def test_how_many_nodes_the_connections_of_one_client_reach(cluster, count):
     name = backlog(cluster)
     assert len({serving_node(cluster, name) for _ in range(10)}) == count
 
 
-@pytest.mark.parametrize(("cluster", "stays"), [("haproxy", True), ("nginx-tcp", False)], indirect=["cluster"])
+@pytest.mark.parametrize("cluster", PLAIN, indirect=True)
+def test_in_the_default_scope_a_client_can_acknowledge_on_any_of_its_connections(cluster):
+    clients = Clients(cluster.nodes[0].address)
+    [(topic, name)] = pairs(clients, 1)
+    url = f"http://{cluster.balancer.rest}/v1/{name}"
+
+    ack_ids = []
+    for _ in range(10):
+        clients.publisher.publish(topic, b"m").result(timeout=30)
+        [received] = json.loads(fetch(f"{url}:pull", "POST", {"maxMessages": 1}))["receivedMessages"]
+        ack_ids.append(received["ackId"])
+    assert all(node.sent_messages() > 0 for node in cluster.nodes)
+
+    # One node gets the IDs of both, and the request fails if it rejects any.
+    fetch(f"{url}:acknowledge", "POST", {"ackIds": ack_ids})
+    clients.subscriber.close()
+
+
+@pytest.mark.parametrize(("cluster", "stays"), [("haproxy-sticky", True), ("nginx-tcp-sticky", False)], indirect=["cluster"])
 def test_whether_a_connected_client_stays_on_its_new_node_when_the_old_one_returns(cluster, stays):
     name = backlog(cluster)
     old = serving_node(cluster, name)
@@ -316,9 +342,7 @@ def test_a_stream_can_send_more_in_total_than_the_largest_request(cluster):
 @pytest.mark.parametrize("balancer", BALANCERS)
 def test_no_request_or_stream_fails_when_connections_reach_their_maximum_age(balancer, tmp_path):
     """Without the library's retries, which would hide a failure."""
-    settings = {"CONNECTORS_GCP_MAX_CONNECTION_AGE_SECONDS": "1"}
-    if balancer != "traefik-tcp":
-        settings["CONNECTORS_GCP_EXACTLY_ONCE_SCOPE"] = "node"
+    settings = {"CONNECTORS_GCP_MAX_CONNECTION_AGE_SECONDS": "1"} | scope(balancer)
 
     with Cluster(tmp_path, 2, settings) as cluster, ThreadPoolExecutor(8) as threads:
         clients = Clients(cluster.behind(BALANCERS[balancer]).address)

@@ -75,7 +75,8 @@ def test_nginx_moves_the_clients_of_a_frozen_node_only_when_it_has_stopped(tmp_p
         cluster.behind(NginxTcp)
         with connect(cluster) as channel:
             frozen = freeze_the_serving_node(cluster, channel)
-        assert list_topics_on_new_connection(cluster, 2) == "DEADLINE_EXCEEDED"
+        # Several, because nginx also sends new connections to the other node.
+        assert "DEADLINE_EXCEEDED" in (list_topics_on_new_connection(cluster, 2) for _ in range(4))
 
         frozen.kill()
         assert list_topics_on_new_connection(cluster) == "OK"
