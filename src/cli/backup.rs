@@ -145,11 +145,15 @@ pub(super) fn restore(options: &Restore, sources: &Sources) -> Result<(), Comman
         return Err(failed(unnamed_broker(settings)));
     }
 
-    let Restored { summary, expired, paused, .. } = read(options, settings).map_err(failed)?;
+    let Restored { summary, expired, paused, grants, .. } = read(options, settings).map_err(failed)?;
     if options.dry_run {
         eprintln!("Would restore {summary}");
     } else {
         eprintln!("Restored {summary} into {}", settings.broker);
+    }
+    if !grants.is_empty() {
+        eprintln!("The archive has these grants from the time of the backup; remove any that you have revoked since:");
+        grants.iter().for_each(|grant| eprintln!("  grant  {}", printable(grant)));
     }
     if paused > 0 {
         eprintln!("Push and export subscriptions paused: {paused}; start each with `landline subscriptions resume`");

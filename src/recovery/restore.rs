@@ -18,7 +18,7 @@ use crate::{
         Engine, Kind, QueueConfig, Record,
         engine::bulk::{Attempts, Batch, Holder},
     },
-    connector::{Stored, addressed, data_id, record},
+    connector::{Stored, addressed, data_id, record, resources::policies::Stored as StoredPolicy},
     model::{EncodedMessage, labels::PAUSED_LABEL},
 };
 
@@ -29,6 +29,8 @@ pub(crate) struct Restored {
     /// The push and export subscriptions that the restore paused.
     pub paused: u64,
     pub keys: NeededKeys,
+    /// Describes each grant of the IAM policies.
+    pub grants: Vec<String>,
 }
 
 /// Restores an archive. The broker is not changed until the archive's topics, subscriptions and snapshots have been read.
@@ -113,6 +115,7 @@ pub(super) struct Source {
     expired: u64,
     paused: u64,
     keys: NeededKeys,
+    grants: Vec<String>,
 }
 
 impl Source {
@@ -131,9 +134,20 @@ impl Source {
                 }
             }
         })?;
-        let (catalog, incarnations, queues, keys) = Default::default();
-        let mut source =
-            Self { frames, peeked: None, catalog, incarnations, queues, latest_ms: 0, now_ms, expired: 0, paused: 0, keys };
+        let (catalog, incarnations, queues, keys, grants) = Default::default();
+        let mut source = Self {
+            frames,
+            peeked: None,
+            catalog,
+            incarnations,
+            queues,
+            latest_ms: 0,
+            now_ms,
+            expired: 0,
+            paused: 0,
+            keys,
+            grants,
+        };
         while let Some(Item::Record(kind, record)) =
             source.next_if(|item| matches!(item, Item::Record(kind, _) if KINDS.contains(kind))).await?
         {
@@ -203,6 +217,9 @@ impl Source {
     pub async fn record(&mut self) -> Result<Option<(Kind, Record)>, Error> {
         let item = self.next_if(|item| matches!(item, Item::Record(kind, _) if !KINDS.contains(kind))).await?;
         let Some(Item::Record(kind, record)) = item else { return Ok(None) };
+        if kind == Kind::Policy {
+            self.grants.extend(record::decode::<StoredPolicy>(&record)?.policy.describe_grants(&record.name));
+        }
         Ok(Some((kind, self.renumber(kind, record)?)))
     }
 
@@ -258,7 +275,7 @@ impl Source {
     pub async fn end(mut self) -> Result<Restored, Error> {
         match self.next().await? {
             Frame::End(summary) if self.catalog.0.is_empty() => {
-                Ok(Restored { summary, expired: self.expired, paused: self.paused, keys: self.keys })
+                Ok(Restored { summary, expired: self.expired, paused: self.paused, keys: self.keys, grants: self.grants })
             }
             _ => Err(corrupt("its contents are incomplete or out of order")),
         }

@@ -181,6 +181,9 @@ async fn a_revoked_grant_returns_only_on_request(backend: Backend) {
     call(&api, "POST", "subscriptions/billing:setIamPolicy", json!({"policy": {}})).await;
     api.delete_subscription(&billing).await;
 
+    assert!(succeeds(&mut landline(&fixture, &["restore", "archive", "--dry-run"])).contains(GRANT));
+    assert!(succeeds(&mut landline(&fixture, &["restore", "archive", "--set", "BROKER_URL=embedded:whole"])).contains(GRANT));
+
     fails(&mut restore(&fixture, "shop/billing"), GRANT);
     fails(&mut restore(&fixture, "shop --as copy --dry-run"), "--without-grants");
     assert_eq!(api.get_subscription(&billing).await.unwrap_err().code, Code::NotFound);
