@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_in_use_until_its_key_ends() {
+    fn a_key_is_in_use_until_its_stream_ends() {
         let (uses, began) = (KeyUses::default(), now());
         let in_use = uses.begin("key");
         assert!(uses.report()["key"] >= began);

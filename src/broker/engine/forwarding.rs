@@ -33,7 +33,8 @@ pub(crate) enum Node {
 macro_rules! forward {
     (
         waiting { $(
-            async fn $name:ident(&self $(, $arg:ident: $type:ty)*) $(-> $result:ty)? => $node:expr $(, after_change($queue:ident))?;
+            async fn $name:ident(&self $(, $arg:ident: $type:ty)*) $(-> $result:ty)?
+                => $node:expr $(, after_change($queue:ident))?;
         )+ }
         immediate { $(
             fn $now_name:ident(&self $(, $now_arg:ident: $now_type:ty)*) $(-> $now_result:ty)? => $now_node:expr;

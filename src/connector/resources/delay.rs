@@ -1,8 +1,8 @@
 //! The record and the retention of a subscription with delayed delivery.
 //!
 //! An engine knows only publish times. It is therefore told to keep such a subscription's messages, and the connector has them
-//! removed by their delivery times. A topic's retention counts from the publish time too, so the queue itself retains acknowledged
-//! messages for that period.
+//! removed by their delivery times. A topic's retention counts from the publish time too, so the queue itself retains
+//! acknowledged messages for that period.
 //!
 //! | Module | Job |
 //! |---|---|

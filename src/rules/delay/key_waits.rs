@@ -1,10 +1,10 @@
 //! Remembers how long ordering keys have waited for a delivery time.
 //!
-//! A message is due no earlier than the one ahead of it with the same ordering key. Once that earlier message is acknowledged, the
-//! backlog no longer shows its delivery time, so the subscription's record keeps that time as a [`KeyWait`].
+//! A message is due no earlier than the one ahead of it with the same ordering key. Once that earlier message is acknowledged,
+//! the backlog no longer shows its delivery time, so the subscription's record keeps that time as a [`KeyWait`].
 //!
-//! The record has space for only a few keys. Further waits are merged into one that applies to every key, and a message's due time
-//! is then known only as a range.
+//! The record has space for only a few keys. Further waits are merged into one that applies to every key, and a message's due
+//! time is then known only as a range.
 
 use serde::{Deserialize, Serialize};
 

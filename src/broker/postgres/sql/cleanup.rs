@@ -1,8 +1,9 @@
 //! The requests that free space.
 //!
-//! A topic's log is a series of *chunks*, each a row with one batch of messages. *Trimming* deletes the chunks at the start of the
-//! log that nothing needs. *Compaction* removes unneeded messages after that, and leaves *gaps* in their place. A compaction pass
-//! needs the topic's *ticket*, a row that excludes other passes. A *verdict* records which messages of a chunk a queue excludes.
+//! A topic's log is a series of *chunks*, each a row with one batch of messages. *Trimming* deletes the chunks at the start of
+//! the log that nothing needs. *Compaction* removes unneeded messages after that, and leaves *gaps* in their place. A compaction
+//! pass needs the topic's *ticket*, a row that excludes other passes. A *verdict* records which messages of a chunk a queue
+//! excludes.
 
 use super::{arguments::*, columns::*};
 

@@ -1,7 +1,7 @@
 //! Counts the due and the scheduled messages of a delayed subscription, and finds the one that has been due longest.
 //!
-//! The engine counts the messages that are deferred. The times of the others are known only from their attributes, so a census reads
-//! them, without leasing. Its cost therefore follows the backlog, and not the number of scheduled messages.
+//! The engine counts the messages that are deferred. The times of the others are known only from their attributes, so a census
+//! reads them, without leasing. Its cost therefore follows the backlog, and not the number of scheduled messages.
 
 use std::{
     collections::{HashMap, HashSet},

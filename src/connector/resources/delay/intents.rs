@@ -4,8 +4,8 @@
 //! the time of an ack, so the subscription's record gives all earlier messages a latest due time, their *ceiling*. The messages
 //! that are still in the backlog and due later are *exempt* from that ceiling.
 //!
-//! The node can fail between the seek and the write of the record. It therefore stores an [`Intent`] before the seek. Any node can
-//! then see whether the seek took effect, read the backlog, and finish the record.
+//! The node can fail between the seek and the write of the record. It therefore stores an [`Intent`] before the seek. Any node
+//! can then see whether the seek took effect, read the backlog, and finish the record.
 
 use super::{Delays, census::read_backlog};
 use crate::{
@@ -17,7 +17,8 @@ use crate::{
 /// Limits how long a request waits for the backlog to be read. The messages that remain unread are all exempt.
 const MAX_READ_BYTES: usize = 16 << 20;
 
-/// A seek that has not taken effect after this long has failed, and its intent is dropped. Until then, deliveries check the intent.
+/// A seek that has not taken effect after this long has failed, and its intent is dropped. Until then, deliveries check the
+/// intent.
 const INTENT_LIFE_MS: u64 = 15 * 60_000;
 
 /// What an update of a delayed subscription's record does with intents.
@@ -55,7 +56,8 @@ impl Delays<'_> {
         Ok(())
     }
 
-    /// Returns the intent, unless its seek has not taken effect. A seek changes the queue's barrier, so an unchanged one shows that.
+    /// Returns the intent, unless its seek has not taken effect. A seek changes the queue's barrier, so an unchanged one shows
+    /// that.
     pub(super) async fn effective_intent(
         &self,
         queue: &QueueRef,

@@ -21,7 +21,8 @@ enum Class {
     /// The deletion of a subscription together with its topic. Without this record, an undo would restore the topic without the
     /// subscription.
     DeletedWithTopic,
-    /// The expiry of a subscription by its topic's labels. That is routine, so even a large backlog must not displace other records.
+    /// The expiry of a subscription by its topic's labels. That is routine, so even a large backlog must not displace other
+    /// records.
     Leftover,
     Other,
 }
@@ -75,8 +76,8 @@ fn excess<'a>(mut changes: Vec<&'a RecordedChange>, subscribed: &HashSet<u64>) -
     let topic_deleted_with =
         |change: &RecordedChange| topics.get(&change.snapshot.topic_incarnation).filter(|topic| change.went_with(topic));
 
-    // The records to keep come first. A backlog cannot be restored without its topic, so a topic's deletion ranks with the largest
-    // backlog of that topic. Among equal backlogs, so does a subscription that was deleted with the topic.
+    // The records to keep come first. A backlog cannot be restored without its topic, so a topic's deletion ranks with the
+    // largest backlog of that topic. Among equal backlogs, so does a subscription that was deleted with the topic.
     changes.sort_by_cached_key(|change| {
         let largest = largest_of_topic[&change.snapshot.topic_incarnation];
         let backlog = if is_undoable_topic_deletion(change) { largest } else { change.backlog.unwrap_or_default() };

@@ -1,7 +1,7 @@
 //! Applies leases, acks and deadline changes to the window, the part of a queue that a node keeps in memory.
 //!
-//! The node that serves a call changes its own window, and describes the change as a [`Delivery`], its *decision*. That is written
-//! to the queue's journal, and the other nodes replay it to reach the same state.
+//! The node that serves a call changes its own window, and describes the change as a [`Delivery`], its *decision*. That is
+//! written to the queue's journal, and the other nodes replay it to reach the same state.
 
 use std::collections::HashSet;
 
@@ -83,8 +83,8 @@ impl Window {
         (taken.into_iter().filter_map(|(token, attempts, _)| self.issue(token, attempts)).collect(), bytes)
     }
 
-    /// Whether these changes only extend the deadlines of acknowledged messages. Google's clients send the first extension and the
-    /// ack of a message at about the same time.
+    /// Whether these changes only extend the deadlines of acknowledged messages. Google's clients send the first extension and
+    /// the ack of a message at about the same time.
     pub fn ignores(&self, changes: &[DeadlineChange]) -> bool {
         let is_acknowledged = |token: LeaseToken| self.is_genuine(token) && !self.queue.is_unacked(token.sequence);
         !self.queue.config.exactly_once && changes.iter().all(|change| change.deadline_ms > 0 && is_acknowledged(change.token))
@@ -139,7 +139,8 @@ impl Window {
         (order.settle(&tokens, acknowledge), removed)
     }
 
-    /// Removes the acknowledged messages that no longer have to stay. The journal records this, because a replay does not derive it.
+    /// Removes the acknowledged messages that no longer have to stay. The journal records this, because a replay does not derive
+    /// it.
     pub fn remove_due(&mut self) -> Option<Delivery> {
         let sequences = self.queue.due_removals();
         if sequences.is_empty() {
