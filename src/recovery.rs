@@ -68,7 +68,7 @@ pub(crate) struct Summary {
     /// Messages that were left out because they are corrupt.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub corrupt: u64,
-    /// See [`connector::data_id`]. Release 0.9.0 does not record it.
+    /// See [`connector::data_id`]. An older archive lacks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_id: Option<u64>,
 }

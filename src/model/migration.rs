@@ -118,7 +118,7 @@ pub struct AuditPage {
     pub found: u64,
     /// The position of the next page, if there is one.
     pub next: Option<u64>,
-    /// Those of all messages on the page. Release 0.3.0 does not report them.
+    /// Those of all messages on the page. `None` if the server does not report them.
     #[serde(default)]
     pub revisions: Option<BTreeSet<Revision>>,
     /// Reported for an audit with an empty range, by a node that knows the labels for delay and pause.

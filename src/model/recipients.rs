@@ -1,7 +1,6 @@
 //! The address of a message that is only for some of its topic's subscriptions.
 //!
-//! One subscription is addressed by its name, and several by the digests of their names. Releases up to 0.6.0 take the second
-//! form for an ordinary message, so they deliver it to the subscriptions that have it instead of dropping it.
+//! One subscription is addressed by its name, and several by the digests of their names.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +33,8 @@ pub fn includes(address: &str, recipient: &str) -> bool {
 
 /// The subscriptions whose addressed messages belong to a snapshot, or to a subscription that has sought to it.
 ///
-/// The digest of each name maps to the last publish time that counts. What is restored for a source after its backlog has moved is
-/// for that source alone.
+/// The digest of each name maps to the last publish time that counts. What is restored for a source after its backlog has moved
+/// is for that source alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sources(BTreeMap<String, u64>);
 

@@ -32,7 +32,7 @@ pub(super) struct Group {
 pub(super) struct Catalog(pub BTreeMap<u64, Group>);
 
 impl Group {
-    /// A record that release 0.9.0 has written lacks its topic's longer retention period.
+    /// A subscription's record in an older archive can lack its topic's longer retention period.
     pub fn extend_retention(&self, config: QueueConfig) -> QueueConfig {
         let of_topic_ms = self.topic.as_ref().and_then(|(topic, _)| topic.message_retention_ms);
         QueueConfig { retention_ms: config.retention_ms.max(of_topic_ms.unwrap_or(0)), ..config }

@@ -87,7 +87,7 @@ impl ExpiryRule {
         Ok(Some(Self { period_ms, prefix: prefix.to_ascii_lowercase(), since_ms }))
     }
 
-    /// Whether the labels still say this. Release 0.8.0 changes them without a check, and keeps the rest of the record.
+    /// Whether the labels still say this. In an older record, the labels can have been changed without a check.
     pub fn agrees_with(&self, labels: &Labels) -> bool {
         Self::parse(labels, self.since_ms).is_ok_and(|parsed| parsed.as_ref() == Some(self))
     }
@@ -104,7 +104,8 @@ impl ExpiryRule {
             if existed_before { at_ms.saturating_add(self.period_ms.max(least_ms)) } else { 0 }
         };
 
-        // A failed node cannot say what it was serving, so this spares all. But repeated failures must not keep a leftover forever.
+        // A failed node cannot say what it was serving, so this spares all. But repeated failures must not keep a leftover
+        // forever.
         let was_abandoned = unused_since_ms.saturating_add(self.period_ms.max(STRANDED_MS)) < stranded_ms;
         let stranded_until = spared_until(stranded_ms, if was_abandoned { RECONNECT_MS } else { STRANDED_MS });
 

@@ -41,7 +41,7 @@ pub struct Session {
     pub notice: Option<String>,
     #[serde(default)]
     pub profile: Profile,
-    /// Absent if a node of release 0.6.0 wrote the record.
+    /// An older record can lack it.
     check: Option<Check>,
 }
 

@@ -26,7 +26,7 @@ pub struct Tenants {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     Matches,
-    /// With a target for every queue, as from release 0.4.0.
+    /// With a target for every queue.
     Targets,
     /// With keys. Its first message is published alone first, and so is a duplicate.
     Retried,

@@ -1,7 +1,7 @@
 //! The time up to which release 0.4.0 or an earlier one can have written the store.
 //!
-//! Their tokens have no publish time, so this is all that tells one from a lost history apart from a late one. The time is taken at
-//! the first recovery, and stored in a system record ahead of the next message.
+//! The tokens from before that time have no publish time, so only this tells a token of a lost history from a late token. The
+//! time is taken at the first recovery, and stored in a system record ahead of the next message.
 
 use std::sync::Arc;
 

@@ -4,7 +4,6 @@
 //! has extended its lease. No field stores this. A lease begins with a length of whole seconds, and a renewal keeps it so. A
 //! client's extension never does: where it would, its deadline is moved by one millisecond.
 //!
-//! Nodes of release 0.7.0 and earlier omit that millisecond, so they leave one extension in a thousand looking unread.
 //! `redis/lua/unread.lua` has the same rules.
 
 const SECOND_MS: u64 = 1000;

@@ -237,8 +237,8 @@ impl History {
         }
     }
 
-    /// Makes the counts final up to the end of the newest whole minute that has settled and does not end after the interval `last`.
-    /// Returns the last interval of that minute.
+    /// Makes the counts final up to the end of the newest whole minute that has settled and does not end after the interval
+    /// `last`. Returns the last interval of that minute.
     pub fn seal(&mut self, last: u64) -> u64 {
         let settled = last.min(self.last_sampled().unwrap_or_default().saturating_sub(SETTLE_INTERVALS));
 
@@ -288,7 +288,7 @@ impl History {
 
     /// Adds the sizes of the subscriptions to the interval that has just been finished.
     pub fn add_sizes(&mut self, interval: u64, sizes: &[(u64, Option<u64>)]) {
-        // This marks where the sizes begin, because a history from release 0.7.0 has none.
+        // This marks where the sizes begin, because the older part of a history can have none.
         self.sizes.set(TOTAL, interval, Some(0));
         for &(key, size) in sizes {
             self.sizes.set(key, interval, size);

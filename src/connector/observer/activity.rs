@@ -46,7 +46,7 @@ pub(crate) enum ConsumerKind {
     StreamingPull,
     Pull,
     Push,
-    /// Nodes report an export worker to each other as `Push`, because release 0.3.0 cannot read another kind.
+    /// In the reports that nodes exchange, an export worker has the kind `Push`.
     Export,
 }
 

@@ -1,5 +1,5 @@
-//! The keys of a request's messages for duplicate detection, and the duplicates within the request. The broker looks up and records
-//! the keys.
+//! The keys of a request's messages for duplicate detection, and the duplicates within the request. The broker looks up and
+//! records the keys.
 
 use std::{borrow::Cow, collections::HashMap};
 
@@ -43,7 +43,7 @@ impl Hashes {
                 let original = [&key?.to_le_bytes()[..], &published_ms.to_le_bytes(), id.as_bytes()].concat();
                 Some(SipHasher24::new_with_keys(topic.reference.incarnation, 1).hash(&original).as_u128())
             }
-            // The mirror of release 0.3.0 tags its copies, but does not name their originals.
+            // A mirror's copy can be tagged without naming its original.
             None => key.filter(|_| !is_tagged(message)),
         };
         Self(keys.into_iter().zip(messages).zip(requested).map(key).collect())

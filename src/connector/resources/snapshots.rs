@@ -51,7 +51,7 @@ const PATHS: Paths<SnapshotDraft, Field> = Paths {
 pub(crate) struct StoredSnapshot {
     #[serde(flatten)]
     pub snapshot: Snapshot,
-    /// Empty if release 0.8.0 or an earlier one created the snapshot.
+    /// An older record lacks them.
     #[serde(default)]
     pub sources: Sources,
 }
@@ -86,8 +86,8 @@ fn set(
     Ok(())
 }
 
-/// When a new snapshot ends: once the oldest message it holds is 7 days old, or as old as a longer `topic_retention_ms`, but at most
-/// 7 days from now.
+/// When a new snapshot ends: once the oldest message it holds is 7 days old, or as old as a longer `topic_retention_ms`, but at
+/// most 7 days from now.
 fn expire_time_ms(now_ms: u64, oldest_unacked_ms: Option<u64>, topic_retention_ms: u64) -> Result<u64, ConnectorError> {
     let max_ms = MAX_SNAPSHOT_SECONDS as u64 * 1000;
     let age_ms = oldest_unacked_ms.map_or(0, |oldest| now_ms.saturating_sub(oldest));

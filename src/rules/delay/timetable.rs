@@ -38,7 +38,7 @@ impl DelayHistory {
         self.released_ms.insert(delay.attribute, now_ms);
     }
 
-    /// The same for a change by release 0.4.0, which records no time.
+    /// The same for a change whose time the record lacks.
     pub fn release_undated(&mut self, delay: Delay) {
         self.release(delay, UNDATED);
     }
@@ -47,7 +47,8 @@ impl DelayHistory {
         self.released_ms.values_mut().filter(|ms| **ms == UNDATED).for_each(|ms| *ms = now_ms);
     }
 
-    /// Forgets what concerns only expired messages. `retention_ms` is the subscription's period or the topic's, whichever applies.
+    /// Forgets what concerns only expired messages. `retention_ms` is the subscription's period or the topic's, whichever
+    /// applies.
     pub fn expire(&mut self, subscription: &Subscription, retention_ms: u64, now_ms: u64) {
         self.released_ms.retain(|_, released_ms| released_ms.saturating_add(retention_ms) > now_ms);
 

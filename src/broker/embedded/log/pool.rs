@@ -202,8 +202,8 @@ impl Pool {
 
     /// Keeps a reserve from now on, beginning with the `blanks` of an earlier run. The caller must notify the thread.
     ///
-    /// Returns a spare that the caller must delete before it unlocks the pool. Release 0.1.0 used large segments on every volume,
-    /// and on a full one its spare is the only space for the reserve.
+    /// Returns a spare that the caller must delete before it unlocks the pool. An older store can have large segments on any
+    /// volume, and on a full volume its spare is the only space for the reserve.
     pub fn enable_reserve(&mut self, blanks: Vec<Arc<Segment>>) -> Option<Arc<Segment>> {
         self.free.extend(blanks);
         self.reserve = Some(Reserve::default());

@@ -40,7 +40,7 @@ impl Hint {
         Self { recipients: Some(recipients), ..Self::default() }
     }
 
-    /// Any recipients come first, and end with a period. Releases up to 0.4.0 cannot decode that, and read the log instead.
+    /// Any recipients come first, and end with a period.
     pub fn to_text(&self) -> Option<String> {
         let fits = |text: &String| text.len() <= MAX_TEXT_BYTES;
         let chunk = to_text(self)?;

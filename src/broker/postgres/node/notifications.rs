@@ -2,13 +2,12 @@
 //!
 //! They are sent in transactions of their own, because `NOTIFY` holds a server-wide lock until its transaction has committed.
 //! A payload is the sender's id followed by `kind:id:value` items. One without items is a heartbeat. The item of a topic
-//! may have a [`Hint`] as a fourth part, which earlier releases ignore.
+//! may have a [`Hint`] as a fourth part.
 //!
 //! A batch's payload is completed by the server from a [template](Notifications::template), so that it need not wait for the node
-//! to learn the result. Its items are `t:id:value::published_ms:hint`, in which 0.3.0 sees no hint.
+//! to learn the result. Its items are `t:id:value::published_ms:hint`.
 //!
-//! A short journal entry is sent as `q:id:stamp:version:entry`, of which releases up to 0.4.0 read only the stamp. A [`Presence`] is
-//! a sign followed by a queue's id, which they ignore.
+//! A short journal entry is sent as `q:id:stamp:version:entry`. A [`Presence`] is a sign followed by a queue's id.
 
 use std::{
     collections::BTreeMap,

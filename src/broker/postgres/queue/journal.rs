@@ -265,7 +265,7 @@ pub struct NewRow {
     pub entry: Vec<u8>,
     pub checkpoint: Option<Vec<u8>>,
     /// The step has changed the state in a way that no [`Op`] describes. The row has a checkpoint and replaces all earlier rows,
-    /// which makes the nodes of every release load it.
+    /// which makes every node load it.
     pub restarts_journal: bool,
     pub assumptions: Vec<Assumption>,
 }

@@ -90,7 +90,7 @@ mod tests {
         model::{SubscriptionName, TopicName, export::BigQuery},
     };
 
-    /// Release 0.2.0 updates a record with these calls, knowing only [`Subscription`].
+    /// These calls update a record while knowing only [`Subscription`].
     #[tokio::test]
     async fn an_older_release_reads_the_record_and_keeps_the_export() {
         let name = SubscriptionName::new("p1", "s11").unwrap();

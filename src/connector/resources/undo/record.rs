@@ -1,6 +1,7 @@
 //! The stored form of a change that can be undone.
 //!
-//! It is a snapshot's record, which is what owns a snapshot in every engine. Its name is outside `projects/`, where no client sees it.
+//! It is a snapshot's record, which is what owns a snapshot in every engine. Its name is outside `projects/`, where no client
+//! sees it.
 
 use std::ops::RangeInclusive;
 
@@ -165,7 +166,7 @@ pub(crate) struct UndoRecord {
     pub change: RecordedChange,
     #[serde(rename = "definition")]
     pub resource: Archived,
-    /// `None` if the resource never had one. Release 0.7.0 also left out one without bindings.
+    /// `None` if the resource never had one. An older record also omits a policy without bindings.
     pub policy: Option<AccessPolicy>,
     /// The IDs of the messages in the snapshot that a purge did not remove, in ascending order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

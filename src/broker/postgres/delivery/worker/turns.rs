@@ -2,8 +2,8 @@
 //!
 //! The nodes tell each other whether they have one, and derive the same order from the queue's state. The first node acts at
 //! once, or withdraws if its consumers are busy. The others act only if the queue has not moved after a short delay, so a wrong
-//! list of nodes costs that delay or a conflict, and never a delivery. Nodes that announce nothing, such as those of 0.4.0 and
-//! those behind a pooler, always act at once.
+//! list of nodes costs that delay or a conflict, and never a delivery. Nodes that announce nothing, such as those behind a
+//! pooler, always act at once.
 
 use std::{
     collections::BTreeSet,
@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::broker::postgres::queue::{calls::Presence, replica::Replica};
 
-/// Identifies the next delivery. Acks do not change it. The queues of a topic that keep up have the same one, so that their leases
-/// share a statement.
+/// Identifies the next delivery. Acks do not change it. The queues of a topic that keep up have the same one, so that their
+/// leases share a statement.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Turn {
     topic: u64,

@@ -62,8 +62,8 @@ impl Step<'_> {
         log.connection.get().await?.call(request).run().await
     }
 
-    /// The positions after the cursor that the filter rejected. It reads only those after the `known` ones, because the catalog is
-    /// locked. If it needs earlier ones, it fails with [`EngineError::Stale`].
+    /// The positions after the cursor that the filter rejected. It reads only those after the `known` ones, because the catalog
+    /// is locked. If it needs earlier ones, it fails with [`EngineError::Stale`].
     async fn rejected_backlog(&self, known: Option<&Rejected>) -> Result<SeqSet, EngineError> {
         let Log { topic, queue, head, .. } = self.log;
         let connection = self.log.connection.get().await?;
@@ -117,7 +117,7 @@ impl Step<'_> {
     }
 
     /// Moves the lease counter, from which a seek takes its barrier, past the leases of any history that the store has lost. A
-    /// lease of no messages does that on the nodes of every release.
+    /// lease of no messages does that on every node.
     fn skip_lost_leases(&mut self) {
         if let Some(lease) = lease_number_at(self.now_ms()).checked_sub(1) {
             self.apply(Op::Delivery(Delivery::Lease { lease, session: 0, deadline_at_ms: 0, sequences: Runs::default() }));
