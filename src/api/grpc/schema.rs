@@ -33,12 +33,8 @@ impl SchemaService {
 
 type Answer<T> = Result<Response<T>, Status>;
 
-fn one(schema: Result<SchemaView, ConnectorError>) -> Answer<pb::Schema> {
-    schema.map(|view| Response::new(convert::schema(view))).map_err(status_of)
-}
-
-fn revision(schema: Result<SchemaView, ConnectorError>) -> Answer<pb::Schema> {
-    schema.map(|view| Response::new(convert::schema_revision(view))).map_err(status_of)
+fn respond(schema: Result<SchemaView, ConnectorError>, convert: fn(SchemaView) -> pb::Schema) -> Answer<pb::Schema> {
+    schema.map(|view| Response::new(convert(view))).map_err(status_of)
 }
 
 #[async_trait]
@@ -50,7 +46,7 @@ impl schema_service_server::SchemaService for SchemaService {
         let required = Requirements::create(Kind::Schema, &parent);
         let work = async {
             let draft = convert::definition_draft(schema.unwrap_or_default());
-            one(self.connector.resources.create_schema(&parent, &schema_id, draft).await)
+            respond(self.connector.resources.create_schema(&parent, &schema_id, draft).await, convert::schema)
         };
         self.gate.change_requiring(required, &caller, record, work).await
     }
@@ -59,7 +55,8 @@ impl schema_service_server::SchemaService for SchemaService {
         let request = self.gate.admit(request).await?.0;
         let pb::GetSchemaRequest { name, view } = request.into_inner();
         let found = self.connector.resources.get_schema(&name, convert::detail(view, Detail::Full)).await;
-        if matches!(split_revision_name(&name), Ok((_, Some(_)))) { revision(found) } else { one(found) }
+        let names_revision = matches!(split_revision_name(&name), Ok((_, Some(_))));
+        respond(found, if names_revision { convert::schema_revision } else { convert::schema })
     }
 
     async fn list_schemas(&self, request: Request<pb::ListSchemasRequest>) -> Answer<pb::ListSchemasResponse> {
@@ -87,7 +84,7 @@ impl schema_service_server::SchemaService for SchemaService {
         let work = |request: Request<pb::CommitSchemaRequest>| async move {
             let pb::CommitSchemaRequest { name, schema } = request.into_inner();
             let draft = convert::definition_draft(schema.unwrap_or_default());
-            revision(self.connector.resources.commit_schema(&convert::name(&name)?, draft).await)
+            respond(self.connector.resources.commit_schema(&convert::name(&name)?, draft).await, convert::schema_revision)
         };
         self.gate.change(request, work).await
     }
@@ -98,7 +95,10 @@ impl schema_service_server::SchemaService for SchemaService {
             if revision_id.is_empty() {
                 return Err(status_of(ConnectorError::argument("revision_id", "it must be set")));
             }
-            revision(self.connector.resources.rollback_schema(&convert::name(&name)?, &revision_id).await)
+            respond(
+                self.connector.resources.rollback_schema(&convert::name(&name)?, &revision_id).await,
+                convert::schema_revision,
+            )
         };
         self.gate.change(request, work).await
     }
@@ -112,7 +112,7 @@ impl schema_service_server::SchemaService for SchemaService {
             let revision = named.or_else(|| Some(revision_id).filter(|id| !id.is_empty()));
             let revision =
                 revision.ok_or_else(|| status_of(ConnectorError::argument("name", "it must carry a revision id after '@'")))?;
-            one(self.connector.resources.delete_revision(&schema, &revision).await)
+            respond(self.connector.resources.delete_revision(&schema, &revision).await, convert::schema)
         };
         self.gate.change(request, work).await
     }
