@@ -167,3 +167,15 @@ async fn write(node: &Arc<Node>, name: &str, expect: Expect, body: Bytes) -> Res
         Err(error) => Err(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revision_1_of_the_record_matches_its_fixture() {
+        let fixture = std::fs::read_to_string("tests/formats/durability-first-hour-revision-1.txt").unwrap();
+        let bodies = [FirstHour::Until(1_700_000_000_000), FirstHour::Objected].map(FirstHour::body);
+        assert_eq!(bodies.to_vec(), fixture.lines().collect::<Vec<_>>());
+    }
+}

@@ -94,3 +94,15 @@ impl Encryption {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revision_2_of_the_record_matches_its_fixture() {
+        let history = History { destroyed: [[1; 8]].into(), default_key: None, retired: [[2; 8]].into() };
+        let fixture = std::fs::read_to_string("tests/formats/encryption-history-revision-2.json").unwrap();
+        assert_eq!(record::encode(&history).unwrap(), fixture.trim_end());
+    }
+}

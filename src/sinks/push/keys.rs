@@ -391,6 +391,24 @@ mod tests {
     }
 
     #[test]
+    fn revision_2_of_the_record_can_be_read() {
+        let body = std::fs::read("tests/formats/push-keys-revision-2.json").unwrap().into();
+        let found = Record { name: PUSH_KEYS.into(), version: 1, body };
+        let read = |file: Option<String>| -> Vec<_> {
+            let secret = file.map(|text| SigningSecret::parse(&text).unwrap());
+            let (keys, _) = decode(&found, secret.as_ref()).unwrap();
+            keys.iter().map(|key| (key.is_encrypted, key.is_outdated, key.follows_loss)).collect()
+        };
+
+        let all = [(false, false, true), (true, true, false), (true, false, false)];
+        let (secret, other) = ("s".repeat(32), "o".repeat(32));
+        assert_eq!(read(Some(format!("{other}\n{secret}"))), all);
+        assert_eq!(read(Some(secret)), all);
+        assert_eq!(read(Some(other)), all[..1]);
+        assert_eq!(read(None), all[..1]);
+    }
+
+    #[test]
     fn a_loss_shows_as_no_key_or_as_a_recent_plain_key_after_an_encrypted_one() {
         let key = |is_encrypted| Stored {
             id: String::new(),

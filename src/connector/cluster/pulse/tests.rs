@@ -139,3 +139,10 @@ fn the_record_matches_its_fixture() {
     let fixture = std::fs::read_to_string("tests/formats/pulse.json").unwrap();
     assert_eq!(record::encode(&stored).unwrap(), fixture.trim_end());
 }
+
+#[test]
+fn revision_2_of_the_record_matches_its_fixture() {
+    let stored = Stored { served_ms: START_MS, signing_id: "9d2c8f8008c14e19".into(), ..Stored::default() };
+    let fixture = std::fs::read_to_string("tests/formats/pulse-revision-2.json").unwrap();
+    assert_eq!(record::encode(&stored).unwrap(), fixture.trim_end());
+}

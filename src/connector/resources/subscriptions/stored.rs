@@ -90,6 +90,15 @@ mod tests {
         model::{SubscriptionName, TopicName, export::BigQuery},
     };
 
+    #[test]
+    fn revision_2_of_the_record_can_be_read_with_or_without_its_new_field() {
+        let fixture = std::fs::read_to_string("tests/formats/subscription-revision-2.json").unwrap();
+        let stored: Stored = serde_json::from_str(&fixture).unwrap();
+
+        assert_eq!(serde_json::to_value(&stored).unwrap()["written_filter"], "attributes:clé");
+        assert_eq!(serde_json::from_str::<Subscription>(&fixture).unwrap().filter, r#"attributes:"clé""#);
+    }
+
     /// These calls update a record while knowing only [`Subscription`].
     #[tokio::test]
     async fn an_older_release_reads_the_record_and_keeps_the_export() {
