@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use super::{ApiError, Authorized, Reader, Viewer};
 use crate::{
     admin::audit,
-    audit::method,
-    connector::operations::destruction::KeysOfNodes,
+    audit::{Pending, method},
+    connector::{ConnectorError, operations::destruction::KeysOfNodes},
     model::encryption::KeyId,
     recovery::key_holders::{HolderKind, key_holders},
     util::task,
@@ -63,24 +63,26 @@ pub(super) async fn retire(caller: Authorized, Query(version): Query<Version>) -
     let (id, connector) = (version.id()?, caller.connector.clone());
     let pending = caller.audit((method::RETIRE_KEY_VERSION, "retire"), "*");
 
-    // A task, so that the change is recorded even if the caller leaves.
-    let retiring = task::spawn(async move {
-        let describe = |_: &()| format!("no node may encrypt with the key version {}", hex::encode(id));
-        audit::finish(pending, connector.encryption.retire(id).await, describe).map_err(|failure| failure.text)
-    });
-    Ok(when_done(async move { retiring.await.unwrap_or_else(|error| Err(error.to_string())) }))
+    let describe = move |_: &()| format!("no node may encrypt with the key version {}", hex::encode(id));
+    Ok(audited(pending, async move { connector.encryption.retire(id).await }, describe))
 }
 
 pub(super) async fn reencrypt_audit_log(caller: Authorized, Query(version): Query<Version>) -> Result<Response, ApiError> {
     let (id, connector) = (version.id()?, caller.connector.clone());
     let pending = caller.audit((method::REENCRYPT_AUDIT_LOG, "reencrypt"), "*");
 
-    // A task, so that a caller who leaves does not interrupt it.
-    let copying = task::spawn(async move {
-        let describe = |records: &u64| format!("{records} records copied, to destroy the key version {}", hex::encode(id));
-        audit::finish(pending, connector.operations.reencrypt_audit_log(id).await, describe).map_err(|failure| failure.text)
-    });
-    Ok(when_done(async move { copying.await.unwrap_or_else(|error| Err(error.to_string())) }))
+    let describe = move |records: &u64| format!("{records} records copied, to destroy the key version {}", hex::encode(id));
+    Ok(audited(pending, async move { connector.operations.reencrypt_audit_log(id).await }, describe))
+}
+
+/// Runs a change in a task, so that it is completed and recorded even if the caller leaves.
+fn audited<T: Serialize + Send + 'static>(
+    pending: Pending,
+    change: impl Future<Output = Result<T, ConnectorError>> + Send + 'static,
+    describe: impl FnOnce(&T) -> String + Send + 'static,
+) -> Response {
+    let running = task::spawn(async move { audit::finish(pending, change.await, describe).map_err(|failure| failure.text) });
+    when_done(async move { running.await.unwrap_or_else(|error| Err(error.to_string())) })
 }
 
 /// Responds at once, sends line feeds while the work lasts, and ends with its result or an error body.
