@@ -51,7 +51,7 @@ impl Encryption {
     /// Keeps every node from encrypting with the version, including one that is stopped and returns with an older file.
     pub async fn retire(&self, id: KeyId) -> Result<(), ConnectorError> {
         let view = self.refresh(Duration::ZERO).await?;
-        if view.keys.file.keys.keys().filter_map(|name| view.newest_shared(name)).any(|version| version.label.id == id) {
+        if view.current_versions().any(|version| version.label.id == id) {
             return Err(ConnectorError::Key("This version still encrypts new messages. Rotate its key first.".into()));
         }
 
