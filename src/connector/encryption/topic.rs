@@ -90,8 +90,13 @@ pub(in crate::connector) enum Choice {
 }
 
 impl View {
+    /// Whether this node has a version of the key that the project may use.
+    fn offers(&self, name: &str, project: &str) -> bool {
+        self.keys.allows(name, project) && self.enabled(name).next().is_some()
+    }
+
     pub(super) fn state_of_key(&self, name: &str, project: &str) -> KeyState {
-        if !self.keys.allows(name, project) || self.enabled(name).next().is_none() {
+        if !self.offers(name, project) {
             KeyState::Missing(name.to_owned())
         } else if self.newest_shared(name).is_none() {
             KeyState::Unshared(name.to_owned())
@@ -127,7 +132,7 @@ impl Encryption {
         let mut rejection = None;
 
         for key in topic.candidates(&view) {
-            if !view.keys.allows(key, project) || view.enabled(key).next().is_none() {
+            if !view.offers(key, project) {
                 rejection.get_or_insert_with(|| (key, missing(key, project)));
             } else if let Some(version) = self.version_of(&view, key).await? {
                 let history = topic.history_for(key, &view);
@@ -163,7 +168,7 @@ impl Encryption {
     pub fn version_for(&self, topic: TopicKey<'_>) -> Option<KeyId> {
         let view = self.view();
         let mut candidates = topic.candidates(&view);
-        candidates.retain(|key| view.keys.allows(key, topic.topic.name.project()));
+        candidates.retain(|key| view.offers(key, topic.topic.name.project()));
 
         let shared = candidates.iter().find_map(|key| view.newest_shared(key));
         let awaited =
