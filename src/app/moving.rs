@@ -59,8 +59,8 @@ async fn read_contents(directory: &Path) -> Result<Contents, EngineError> {
 }
 
 async fn contents_of(source: &dyn Engine) -> Result<Contents, EngineError> {
-    if let Some(id) = recovery::sealed_by(source).await? {
-        return Ok(Contents::Sealed(id));
+    if let Some(seal) = recovery::sealed_by(source).await? {
+        return Ok(Contents::Sealed(seal.id));
     }
 
     let is_used = source.holds_at_least(Kind::Topic, "", 1).await? || source.holds_at_least(Kind::Subscription, "", 1).await?;

@@ -62,9 +62,9 @@ pub(crate) fn origin_of(directory: &Path) -> String {
     std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned()).to_string_lossy().into_owned()
 }
 
-/// The ID of the move that has taken a broker's data.
-pub(crate) async fn sealed_by(source: &dyn Engine) -> Result<Option<u64>, EngineError> {
-    Ok(source.get(Kind::System, SECRET).await?.as_ref().and_then(Seal::read).map(|seal| seal.id))
+/// The seal of the move that has taken a broker's data.
+pub(crate) async fn sealed_by(source: &dyn Engine) -> Result<Option<Seal>, EngineError> {
+    Ok(source.get(Kind::System, SECRET).await?.as_ref().and_then(Seal::read))
 }
 
 async fn read<T: DeserializeOwned>(broker: &dyn Engine, name: &str) -> Result<Option<T>, EngineError> {
@@ -79,7 +79,7 @@ pub(crate) async fn relocate(
     target: &dyn Engine,
     force: bool,
 ) -> Result<Option<Restored>, Error> {
-    let seal = source.get(Kind::System, SECRET).await?.as_ref().and_then(Seal::read);
+    let seal = sealed_by(source.as_ref()).await?;
     if let Some(seal) = &seal {
         if finish(seal, target).await? {
             return Ok(None);
