@@ -14,7 +14,7 @@ use crate::{
         ConnectorError,
         cluster::records::{self, ABSENT, ENCRYPTION_HISTORY},
         record,
-        retry_budget::RetryBudget,
+        retry_budget::{unless_conflict, update_record},
     },
     model::encryption::KeyId,
 };
@@ -55,18 +55,15 @@ impl Encryption {
             return Err(ConnectorError::Key("This version still encrypts new messages. Rotate its key first.".into()));
         }
 
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async move {
             let (mut history, version) = self.read_history().await?;
             history.retired.insert(id);
 
             let body = record::encode(&history)?;
-            match records::write(self.broker.as_ref(), ENCRYPTION_HISTORY, version, body).await {
-                Ok(_) => return self.refresh(Duration::ZERO).await.map(drop),
-                Err(EngineError::Conflict(_)) => retries.spend().await?,
-                Err(error) => return Err(error.into()),
-            }
-        }
+            unless_conflict(records::write(self.broker.as_ref(), ENCRYPTION_HISTORY, version, body).await)
+        })
+        .await?;
+        self.refresh(Duration::ZERO).await.map(drop)
     }
 
     /// Returns the record and its version.

@@ -19,10 +19,10 @@ use crate::{
             liveness::{self, Instance},
             membership::Membership,
             pulse,
-            records::{self, ABSENT, SECRET},
+            records::{self, SECRET},
         },
         record,
-        retry_budget::RetryBudget,
+        retry_budget::{unless_conflict, update_record},
         supervisor::Supervisor,
     },
 };
@@ -128,10 +128,7 @@ impl Signing {
 
         let body = record::encode(&Secret::random()?.to_base64())?;
         let body = record::with_field(&body, FIELD, &Shared { id: self.id.clone(), since_ms: 0 })?;
-        match records::write(self.broker.as_ref(), SECRET, ABSENT, body).await {
-            Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        Ok(records::create_if_absent(self.broker.as_ref(), SECRET, body).await?)
     }
 
     async fn follow(&self, membership: &Membership) {
@@ -148,10 +145,9 @@ impl Signing {
 
     async fn reconcile(&self) -> Result<(), ConnectorError> {
         let _reading = self.reading.lock().await;
-        let mut retries = RetryBudget::default();
-        loop {
+        update_record(|| async move {
             // If the broker has lost the record, the keyring is about to write it again.
-            let Some(found) = self.broker.get(Kind::System, SECRET).await? else { return Ok(()) };
+            let Some(found) = self.broker.get(Kind::System, SECRET).await? else { return Ok(Some(())) };
             check_restored(&found)?;
 
             let stored = shared_in(&found);
@@ -162,17 +158,17 @@ impl Signing {
             let next = self.is_on_every_node().await?.then(|| Shared { id: self.id.clone(), since_ms });
             *self.since_ms.lock() = next.as_ref().map(|shared| shared.since_ms);
             if next == stored {
-                return Ok(());
+                return Ok(Some(()));
             }
 
             let body = record::with_field(&found.body, FIELD, &next)?;
             match records::write(self.broker.as_ref(), SECRET, found.version, body).await {
                 // The node must start on a full broker, so that consumers can free space.
-                Ok(_) | Err(EngineError::Full(_)) => return Ok(()),
-                Err(EngineError::Conflict(_)) => retries.spend().await?,
-                Err(error) => return Err(error.into()),
+                Err(EngineError::Full(_)) => Ok(Some(())),
+                written => unless_conflict(written.map(drop)),
             }
-        }
+        })
+        .await
     }
 
     async fn is_on_every_node(&self) -> Result<bool, EngineError> {
