@@ -196,7 +196,7 @@ impl Installation {
             upstreams.push(Upstream { api: node.address, admin });
             nodes.push(node);
         }
-        let balancer = Balancer::start(layout.balancer, port, &upstreams, directory.path());
+        let balancer = Balancer::start(layout.balancer, layout.node_scope, port, &upstreams, directory.path());
         let entrances = Vec::new();
         let site = Self { layout, entrances, balancer, nodes, machines, store, warehouse, bucket, security, network, directory };
         wait_until_served(site.link_to(site.balancer.address).await.address).await;

@@ -33,8 +33,10 @@ impl BalancerKind {
         }
     }
 
-    fn file(self) -> &'static str {
+    /// The files for nginx and Traefik are always sticky.
+    fn file(self, is_sticky: bool) -> &'static str {
         match self {
+            Self::Haproxy if is_sticky => "haproxy-sticky.cfg",
             Self::Haproxy => "haproxy.cfg",
             Self::Nginx => "nginx.conf",
             Self::Traefik => "traefik.yaml",
@@ -50,6 +52,7 @@ pub struct Upstream {
 
 pub struct Balancer {
     kind: BalancerKind,
+    file: &'static str,
     pub address: SocketAddr,
     directory: PathBuf,
     /// The last one accepts connections. The others are HAProxy processes from before a reload.
@@ -57,25 +60,26 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    pub fn start(kind: BalancerKind, port: u16, nodes: &[Upstream], directory: &Path) -> Self {
+    pub fn start(kind: BalancerKind, is_sticky: bool, port: u16, nodes: &[Upstream], directory: &Path) -> Self {
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        let mut balancer = Self { kind, address, directory: directory.to_owned(), processes: Vec::new() };
+        let file = kind.file(is_sticky);
+        let mut balancer = Self { kind, file, address, directory: directory.to_owned(), processes: Vec::new() };
         fs::write(balancer.config(), balancer.adapted_file(nodes)).unwrap();
         balancer.launch();
         balancer
     }
 
     fn config(&self) -> PathBuf {
-        self.directory.join(self.kind.file())
+        self.directory.join(self.file)
     }
 
     fn adapted_file(&self, nodes: &[Upstream]) -> String {
-        let mut text = fs::read_to_string(Path::new("deploy/balancers").join(self.kind.file())).unwrap();
+        let mut text = fs::read_to_string(Path::new("deploy/balancers").join(self.file)).unwrap();
         if nodes.len() == 1 {
             text = text.split_inclusive('\n').filter(|line| !line.contains("node-b:8085")).collect();
         }
         let mut replace = |from: &str, to: String| {
-            assert!(text.contains(from), "{} lacks {from}", self.kind.file());
+            assert!(text.contains(from), "{} lacks {from}", self.file);
             text = text.replace(from, &to);
         };
         for (name, node) in ["node-a:8085", "node-b:8085"].into_iter().zip(nodes) {
