@@ -21,6 +21,7 @@ mod connection;
 mod durability;
 mod executor;
 mod format;
+mod info;
 mod inspect;
 mod keys;
 mod leasing;

@@ -8,7 +8,7 @@ use std::{collections::HashMap, sync::Arc};
 use async_trait::async_trait;
 
 use super::{
-    Redis, calls,
+    Redis, calls, info,
     keys::{self, topic_key},
     node::Node,
     slots::slot_of,
@@ -23,13 +23,9 @@ fn unexpected() -> EngineError {
     EngineError::Corrupt("unexpected response from Redis during a backup or restore".into())
 }
 
-fn info_field<'i>(info: &'i str, name: &str) -> Option<&'i str> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-}
-
 /// The memory that counts towards `maxmemory`, and that limit or 0.
 fn memory(info: &str) -> (u64, u64) {
-    let number = |name| info_field(info, name).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
+    let number = |name| info::number(info, name).unwrap_or(0);
     (number("used_memory").saturating_sub(number("mem_not_counted_for_evict")), number("maxmemory"))
 }
 
@@ -55,7 +51,7 @@ impl Bulk for Redis {
             }
 
             let bytes = if shares { load.delivered_bytes.min(load.bytes + load.partial_bytes) } else { load.delivered_bytes };
-            let needed = needed_by_server.entry(info_field(&info, "run_id").unwrap_or_default().to_owned()).or_default();
+            let needed = needed_by_server.entry(info::field(&info, "run_id").unwrap_or_default().to_owned()).or_default();
             // The allocator rounds a size up by at most a quarter.
             *needed += bytes + bytes / 4;
             // While a batch arrives, it is also in the connection's buffer and in the command's arguments.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use redis::{RedisResult, aio::MultiplexedConnection, cmd};
 
-use super::{address::Address, lineage::Lineage, replicas::Replication};
+use super::{address::Address, info, lineage::Lineage, replicas::Replication};
 pub use crate::broker::common::durability::Durability;
 use crate::broker::{Guarantee, common::declarations::SETTING};
 
@@ -54,7 +54,7 @@ impl Status {
     /// If the connection fails or `INFO` is denied.
     pub async fn read(connection: &mut MultiplexedConnection, with_config: bool) -> RedisResult<Self> {
         let info: String = cmd("INFO").query_async(connection).await?;
-        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        let field = |name| info::field(&info, name);
         let persistence = match field("aof_enabled") {
             Some("0") => Persistence::Off,
             _ if with_config => read_sync_policy(connection).await?,

@@ -1,5 +1,7 @@
 //! Tells a primary's successor from a former primary, when a single address can lead to either.
 
+use super::info;
+
 /// A former primary that restarts is a primary again until a Sentinel demotes it, which takes 10 to 20 seconds.
 const SETTLED_SECONDS: u64 = 60;
 
@@ -15,11 +17,11 @@ pub struct Lineage {
 
 impl Lineage {
     pub fn parse(info: &str) -> Self {
-        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default();
+        let field = |name| info::field(info, name).unwrap_or_default();
         Self {
             id: field("master_replid").to_owned(),
             former_id: field("master_replid2").to_owned(),
-            uptime_seconds: field("uptime_in_seconds").parse().unwrap_or(0),
+            uptime_seconds: info::number(info, "uptime_in_seconds").unwrap_or(0),
         }
     }
 

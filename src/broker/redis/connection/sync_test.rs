@@ -9,7 +9,7 @@ use super::{Shards, replication::TOUCH};
 use crate::broker::redis::{
     address::Endpoint,
     durability::{Persistence, Status},
-    keys,
+    info, keys,
     slots::slot_of,
 };
 
@@ -121,7 +121,7 @@ impl Tally {
 }
 
 fn cycles(info: &str) -> Option<u64> {
-    info.lines().find_map(|line| line.strip_prefix("eventloop_cycles:")?.parse().ok())
+    info::number(info, "eventloop_cycles")
 }
 
 #[cfg(test)]
