@@ -37,6 +37,8 @@ pub struct Status {
     pub lineage: Lineage,
     pub is_cluster: bool,
     pub is_valkey: bool,
+    /// The key of the last test write. Finding one for a shard with few slots takes long.
+    pub sync_test_key: Option<String>,
     is_sentinel: bool,
     /// The eviction policy, if the server can evict keys.
     eviction: Option<String>,
@@ -67,6 +69,7 @@ impl Status {
             lineage: Lineage::parse(&info),
             is_cluster: field("cluster_enabled") == Some("1"),
             is_valkey: field("valkey_version").is_some(),
+            sync_test_key: None,
             // Valkey has renamed the field.
             is_sentinel: field("redis_mode").or(field("server_mode")) == Some("sentinel"),
             eviction: eviction.map(str::to_owned),
@@ -117,6 +120,7 @@ impl Status {
     pub fn keep_sync_test(&mut self, earlier: &Self) {
         if self.is_config_hidden && earlier.is_config_hidden {
             self.persistence = earlier.persistence.clone();
+            self.sync_test_key.clone_from(&earlier.sync_test_key);
         }
     }
 

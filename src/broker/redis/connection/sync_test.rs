@@ -29,19 +29,21 @@ impl Shards {
         if !status.needs_sync_test(&self.address, self.durability) {
             return;
         }
-        let Some(key) = self.key_on(endpoint) else { return };
+        status.sync_test_key = self.key_on(endpoint, status.sync_test_key.take());
+        let Some(key) = &status.sync_test_key else { return };
 
-        match test(connection, &key, status.is_valkey).await {
+        match test(connection, key, status.is_valkey).await {
             Ok(result) => status.record_sync_test(result),
             // The earlier result stands, and a broken connection fails its next request.
             Err(error) => tracing::debug!(%error, "cannot test whether Redis syncs"),
         }
     }
 
-    /// `None` for a new shard that has no slot yet.
-    fn key_on(&self, endpoint: &Endpoint) -> Option<String> {
+    /// Keeps the `earlier` key while the server has its slot. `None` for a new shard that has no slot yet.
+    fn key_on(&self, endpoint: &Endpoint, earlier: Option<String>) -> Option<String> {
         let is_owned = |key: &String| self.owner(slot_of(key)).is_ok_and(|owner| owner == *endpoint);
-        self.masters().contains(endpoint).then(|| (0..KEY_NUMBERS).map(keys::sync_test).find(is_owned)).flatten()
+        let mut keys = earlier.into_iter().chain((0..KEY_NUMBERS).map(keys::sync_test));
+        self.masters().contains(endpoint).then(|| keys.find(is_owned)).flatten()
     }
 }
 
