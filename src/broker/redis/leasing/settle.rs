@@ -95,7 +95,7 @@ impl Leasing {
         let modify = self.executor.durably(async |writer| {
             for mut run in runs_of_same_terms(changes) {
                 // A run can take several calls, and a key's first failing message must be in the earliest.
-                if changes[run[0]].order == AckOrder::ByKey {
+                if changes[run[0]].order == AckOrder::ByKey && changes[run[0]].deadline_ms == 0 {
                     run.sort_by_key(|at| changes[*at].token.sequence);
                 }
                 let (groups, places) = group(run.iter().map(|at| changes[*at].token));
