@@ -120,7 +120,7 @@ pub(crate) enum Urgency {
 }
 
 /// Whether an ack or a nack may overtake an unacknowledged message of its ordering key. Exactly-once delivery ignores this.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckOrder {
     Any,
     /// An acknowledged message returns if an earlier one fails. The nack of a message that returns anyway uses no attempt.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::seq_map::SeqMap;
-use crate::broker::engine::leasing::SPAN_MS;
+use crate::broker::{LeaseToken, engine::leasing::SPAN_MS};
 
 const NONE: u32 = u32::MAX;
 /// A slab up to this size is kept when it runs empty: 256 KiB, what a busy queue fills again at once.
@@ -26,6 +26,13 @@ pub struct Lease {
     pub length: u32,
     /// Which delivery this is, from 1.
     pub attempt: u32,
+}
+
+impl Lease {
+    /// Enough of a token for the queue's own calls, which ignore the transaction.
+    pub(super) fn token(&self) -> LeaseToken {
+        LeaseToken { transaction: 0, sequence: self.sequence, lease: self.lease, attempt: self.attempt }
+    }
 }
 
 #[derive(Debug, Clone)]

@@ -19,8 +19,7 @@ impl Queue {
     pub(crate) fn spared(&self, service: &Service, now_ms: u64, due_by_ms: u64) -> Vec<Spared> {
         let spare = |lease: &Lease| {
             let deadline_at_ms = service.spare(lease.session, lease.leased_at_ms, lease.deadline_at_ms, now_ms)?;
-            let token = LeaseToken { transaction: 0, sequence: lease.sequence, lease: lease.lease, attempt: lease.attempt };
-            Some(Spared { token, deadline_at_ms })
+            Some(Spared { token: lease.token(), deadline_at_ms })
         };
         self.leases.due_by(due_by_ms).filter_map(spare).collect()
     }

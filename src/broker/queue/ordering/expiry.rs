@@ -3,7 +3,7 @@
 //! Expiry has no record: replay derives it, in every release. So the engine changes these leases first, and records that.
 
 use super::{Effects, Queue, early_acks::early_ack_deadline_ms};
-use crate::broker::{LeaseToken, queue::Lease};
+use crate::broker::queue::Lease;
 
 /// What became of the leases that were due, as (sequence, lease) pairs.
 #[derive(Debug, Default)]
@@ -35,15 +35,14 @@ impl Queue {
         due.retain(|lease| lease.is_acked_early() || self.is_excused(lease));
         let (acked, excused): (Vec<Lease>, Vec<Lease>) = due.into_iter().partition(Lease::is_acked_early);
 
-        let token = |lease: &Lease| LeaseToken { transaction: 0, sequence: lease.sequence, lease: lease.lease, attempt: 0 };
         let mut preempted = Preempted::default();
         for lease in &acked {
-            self.set_deadline(token(lease), early_ack_deadline_ms(now_ms));
+            self.set_deadline(lease.token(), early_ack_deadline_ms(now_ms));
             preempted.renewed.push((lease.sequence, lease.lease));
         }
         // The latest goes first, so that none revokes another: a late ack of each is still valid.
         for lease in excused.iter().rev() {
-            self.release(token(lease), fx);
+            self.release(lease.token(), fx);
             preempted.released.push((lease.sequence, lease.lease));
             preempted.expired += u64::from(lease.deadline_at_ms >= self.counts_from_ms);
         }
