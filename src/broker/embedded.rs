@@ -176,11 +176,13 @@ impl Shared {
         }
         let now_ms = state.tick(clock_ms);
 
+        let due = state.due_queues(now_ms);
         let recorded = match knowledge {
-            Knowledge::Known(service) => {
-                self.spare_leases(state, &service).and_then(|()| self.preempt_expiry(state)).and_then(|()| self.log_expiry(state))
-            }
-            _ => self.preempt_expiry(state),
+            Knowledge::Known(service) => self
+                .spare_leases(state, &due, &service)
+                .and_then(|()| self.preempt_expiry(state, &due))
+                .and_then(|()| self.log_expiry(state, &due)),
+            _ => self.preempt_expiry(state, &due),
         };
         if let Err(error) = recorded {
             tracing::debug!(%error, "cannot record what became of the leases that are due");

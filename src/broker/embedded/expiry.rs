@@ -8,9 +8,9 @@ use crate::broker::{
 
 impl Shared {
     /// Call whenever the state's time has advanced, after the leases are spared. After an error, the remaining leases expire.
-    pub(super) fn preempt_expiry(&self, state: &mut State) -> Result<(), EngineError> {
+    pub(super) fn preempt_expiry(&self, state: &mut State, due: &[u64]) -> Result<(), EngineError> {
         let now_ms = state.now_ms;
-        for id in state.due_queues(now_ms) {
+        for &id in due {
             let queue = state.queues.get(&id).map(|slot| &slot.queue).filter(|queue| queue.must_preempt_expiry(now_ms));
             let Some(first_deadline_ms) = queue.and_then(|queue| queue.first_due_deadline_ms(now_ms)) else { continue };
 

@@ -4,14 +4,15 @@ use super::{Shared, log::AppendKind, op::Op, state::State};
 use crate::broker::{EngineError, common::outages::Service};
 
 impl Shared {
-    /// Call whenever the state's time has advanced. After an error, the remaining leases expire.
-    pub(super) fn spare_leases(&self, state: &mut State, service: &Service) -> Result<(), EngineError> {
+    /// Call whenever the state's time has advanced, with the queues that are due. After an error, the remaining leases expire.
+    pub(super) fn spare_leases(&self, state: &mut State, due: &[u64], service: &Service) -> Result<(), EngineError> {
         let now_ms = state.now_ms;
         // Looking ahead once for each outage is enough.
         let is_new = std::mem::replace(&mut state.last_outage, service.outages.last().copied()) != state.last_outage;
         let due_by_ms = if is_new { service.due_by_ms(now_ms) } else { now_ms };
+        let due = if is_new { &state.due_queues(due_by_ms) } else { due };
 
-        for id in state.due_queues(due_by_ms) {
+        for &id in due {
             let Some(queue) = state.queues.get_mut(&id).map(|slot| &mut slot.queue) else { continue };
             let Some(first_deadline_ms) = queue.first_due_deadline_ms(due_by_ms) else { continue };
 
@@ -35,11 +36,11 @@ impl Shared {
     }
 
     /// After a crash, the outage begins at the time of the last record. The leases that expire now must be over by then.
-    pub(super) fn log_expiry(&self, state: &mut State) -> Result<(), EngineError> {
+    pub(super) fn log_expiry(&self, state: &mut State, due: &[u64]) -> Result<(), EngineError> {
         let now_ms = state.now_ms;
         let expires = |id: &u64| state.queues.get(id).is_some_and(|slot| slot.queue.first_due_deadline_ms(now_ms).is_some());
         if state.expiry_logged_ms != now_ms
-            && let Some(queue) = state.due_queues(now_ms).into_iter().find(expires)
+            && let Some(queue) = due.iter().copied().find(expires)
         {
             self.log.admit(AppendKind::Control)?;
             self.record(&Op::Use { now_ms, queue }, false)?;
