@@ -84,6 +84,7 @@ const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     consumption::hot_key,
     consumption::unread,
     consumption::hoarding,
+    consumption::nothing_acknowledged,
     consumption::flow_control,
     configuration::retention,
 ];
@@ -103,15 +104,16 @@ const CHECKS_WHILE_PAUSED: &[fn(&Facts) -> Option<Finding>] = &[
 /// Audit records stay in their subscription until they expire.
 const CHECKS_OF_AUDIT_RECORDS: &[fn(&Facts) -> Option<Finding>] = &[configuration::attachment];
 
-/// Causes whose remedy is to let consumers hold more messages.
-const LIMIT_REACHED: [&str; 3] =
-    [causes::FLOW_CONTROL_LIMIT.name, causes::IN_FLIGHT_LIMIT.name, causes::MAX_OUTSTANDING_LIMIT.name];
-/// Causes that show that consumers hold too many already. A limit is then only a symptom, and raising it does harm.
-const OVERLOADED: [&str; 4] = [
-    causes::ONE_STREAM_HOARDING.name,
-    causes::NOTHING_ACKNOWLEDGED.name,
-    causes::ACK_DEADLINES_EXPIRING.name,
-    causes::HOLDING_MEMORY.name,
+/// Causes, and the findings that are only their symptoms. A symptom that is left out explains nothing in a later row.
+const SYMPTOMS: [(&[&Cause], &[&Cause]); 3] = [
+    // Only one consumer can have a key.
+    (&[causes::ORDERING_KEY_STUCK, causes::HOT_ORDERING_KEY], &[causes::ONE_STREAM_HOARDING, causes::FLOW_CONTROL_LIMIT]),
+    (&[causes::ONE_STREAM_HOARDING], &[causes::NOTHING_ACKNOWLEDGED]),
+    // Consumers hold too many messages already, so raising a limit would do harm.
+    (
+        &[causes::ONE_STREAM_HOARDING, causes::NOTHING_ACKNOWLEDGED, causes::ACK_DEADLINES_EXPIRING, causes::HOLDING_MEMORY],
+        &[causes::FLOW_CONTROL_LIMIT, causes::IN_FLIGHT_LIMIT, causes::MAX_OUTSTANDING_LIMIT],
+    ),
 ];
 
 #[derive(Debug, Clone)]
@@ -266,8 +268,11 @@ impl Facts {
         };
 
         let mut findings: Vec<_> = checks.iter().filter_map(|check| check(&self)).collect();
-        if findings.iter().any(|finding| OVERLOADED.contains(&finding.cause.name)) {
-            findings.retain(|finding| !LIMIT_REACHED.contains(&finding.cause.name));
+        for (causes, symptoms) in SYMPTOMS {
+            let is_among = |finding: &Finding, list: &[&Cause]| list.iter().any(|cause| cause.name == finding.cause.name);
+            if findings.iter().any(|finding| is_among(finding, causes)) {
+                findings.retain(|finding| !is_among(finding, symptoms));
+            }
         }
         if findings.is_empty() && self.export.is_none() && !self.retains_audit_records {
             findings.extend(consumption::slow_consumers(&self));

@@ -184,32 +184,35 @@ pub(super) fn hot_key(facts: &Facts) -> Option<Finding> {
     })
 }
 
+/// The consumer with the most outstanding messages, and for how long it can have held one.
+fn largest_consumer(facts: &Facts) -> Option<(&Consumer, u64)> {
+    let holders = facts.connected.consumers.iter().filter(|stream| stream.outstanding_messages > 0);
+    let largest = holders.max_by_key(|stream| stream.outstanding_messages)?;
+    Some((largest, facts.longest_held_ms()?.min(largest.connected_seconds * 1000)))
+}
+
 pub(super) fn hoarding(facts: &Facts) -> Option<Finding> {
-    let consumers = &facts.connected.consumers;
-    let largest =
-        consumers.iter().filter(|stream| stream.outstanding_messages > 0).max_by_key(|stream| stream.outstanding_messages)?;
+    let (largest, held_ms) = largest_consumer(facts)?;
     let is_idle = |consumer: &&Consumer| consumer.kind == ConsumerKind::StreamingPull && consumer.outstanding_messages == 0;
-    let idle = consumers.iter().filter(is_idle).count() as u64;
-    let held_ms = facts.longest_held_ms()?.min(largest.connected_seconds * 1000);
-    let (cause, summary) = if idle > 0
-        && largest.outstanding_messages >= MIN_IMBALANCE
-        && held_ms >= LAG_MS
-        && hot_key(facts).is_none()
-        && stuck_message(facts).is_none()
-    {
-        (
-            causes::ONE_STREAM_HOARDING,
-            format!("One stream holds {} messages, leaving {} idle.", largest.outstanding_messages, count(idle, "other stream")),
-        )
-    } else if held_ms.min(facts.since(facts.latest(|report| report.acked_ms))) >= facts.stall_ms() {
-        (causes::NOTHING_ACKNOWLEDGED, "Consumers hold messages without acknowledging any.".into())
-    } else {
-        return None;
-    };
-    Some(Finding {
-        cause,
+    let idle = facts.connected.consumers.iter().filter(is_idle).count() as u64;
+    (idle > 0 && largest.outstanding_messages >= MIN_IMBALANCE && held_ms >= LAG_MS).then(|| Finding {
+        cause: causes::ONE_STREAM_HOARDING,
         severity: WARNING,
-        summary,
+        summary: format!(
+            "One stream holds {} messages, leaving {} idle.",
+            largest.outstanding_messages,
+            count(idle, "other stream")
+        ),
+        evidence: vec![describe(largest), facts.describe_last_ack(), facts.describe_backlog()],
+    })
+}
+
+pub(super) fn nothing_acknowledged(facts: &Facts) -> Option<Finding> {
+    let (largest, held_ms) = largest_consumer(facts)?;
+    (held_ms.min(facts.since(facts.latest(|report| report.acked_ms))) >= facts.stall_ms()).then(|| Finding {
+        cause: causes::NOTHING_ACKNOWLEDGED,
+        severity: WARNING,
+        summary: "Consumers hold messages without acknowledging any.".into(),
         evidence: vec![describe(largest), facts.describe_last_ack(), facts.describe_backlog()],
     })
 }
@@ -218,19 +221,17 @@ pub(super) fn flow_control(facts: &Facts) -> Option<Finding> {
     let streams: Vec<_> =
         facts.connected.consumers.iter().filter(|consumer| consumer.kind == ConsumerKind::StreamingPull).collect();
     let all_limited = !streams.is_empty() && streams.iter().all(|stream| stream.at_limit);
-    (all_limited && facts.is_lagging() && facts.waiting() > 0 && hot_key(facts).is_none() && stuck_message(facts).is_none()).then(
-        || Finding {
-            cause: causes::FLOW_CONTROL_LIMIT,
-            severity: WARNING,
-            summary: "Every stream is at its flow control limit.".into(),
-            evidence: streams
-                .into_iter()
-                .take(MAX_LISTED_STREAMS)
-                .map(describe)
-                .chain([facts.describe_last_ack(), facts.describe_backlog()])
-                .collect(),
-        },
-    )
+    (all_limited && facts.is_lagging() && facts.waiting() > 0).then(|| Finding {
+        cause: causes::FLOW_CONTROL_LIMIT,
+        severity: WARNING,
+        summary: "Every stream is at its flow control limit.".into(),
+        evidence: streams
+            .into_iter()
+            .take(MAX_LISTED_STREAMS)
+            .map(describe)
+            .chain([facts.describe_last_ack(), facts.describe_backlog()])
+            .collect(),
+    })
 }
 
 pub(super) fn unread(facts: &Facts) -> Option<Finding> {
