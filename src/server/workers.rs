@@ -101,7 +101,7 @@ impl Workers {
     pub fn take(&self, stream: TcpStream) {
         let workers = self.workers.lock();
         // After `close` there is no worker, and the connection closes here.
-        if let Some(worker) = workers.iter().min_by_key(|worker| worker.load.load(Ordering::Relaxed)) {
+        if let Some(worker) = least_loaded(&workers) {
             let load = Load::count([&self.connections, &worker.load]);
             let _ = worker.inbox.send((stream, load));
         }
@@ -122,6 +122,12 @@ impl Workers {
     pub fn abort(&self) {
         self.abort.cancel();
     }
+}
+
+/// Ties are broken at random. In a fixed order, clients that each open a connection to publish and one to subscribe would put all
+/// subscribers on the same workers.
+fn least_loaded(workers: &[Worker]) -> Option<&Worker> {
+    workers.iter().min_by_key(|worker| (worker.load.load(Ordering::Relaxed), rand::random::<u32>()))
 }
 
 /// Alternates between the tasks that other threads have woken and those that this thread has woken. Deliveries are among the
@@ -175,6 +181,21 @@ mod tests {
             }
             order
         })
+    }
+
+    #[test]
+    fn every_second_connection_does_not_go_to_the_same_worker() {
+        let workers = [(); 2].map(|()| Worker { inbox: mpsc::unbounded_channel().0, load: Arc::default() });
+        let mut subscribers_of_first = 0;
+        for connection in 0..2000 {
+            let load = &least_loaded(&workers).unwrap().load;
+            load.fetch_add(1, Ordering::Relaxed);
+            subscribers_of_first += usize::from(connection % 2 == 1 && Arc::ptr_eq(load, &workers[0].load));
+        }
+
+        assert_eq!(workers[0].load.load(Ordering::Relaxed), 1000);
+        // Twelve standard deviations.
+        assert!((300..700).contains(&subscribers_of_first), "{subscribers_of_first}");
     }
 
     #[test]
