@@ -11,6 +11,7 @@
 -- A function returns the values of its response type as a list, with false for `None`. It returns nothing for `()`.
 
 local hex = require('common').hex
+local push = require('common').push
 local open_at = require('queue').open_at
 
 local sub = string.sub
@@ -63,12 +64,12 @@ local function read_request(fields, args)
     request.header = args[1]
     if not fields.list then return request end
 
-    local list = {}
+    local list
     local record = fields.record
     for at = #fields + 2, #args, record and #record or 1 do
-        list[#list + 1] = record and read_fields(record, args, at - 1, list[1] and {} or record.values) or args[at]
+        list = push(list, record and read_fields(record, args, at - 1, list and {} or record.values) or args[at])
     end
-    request[fields.list] = list
+    request[fields.list] = list or {}
     return request
 end
 

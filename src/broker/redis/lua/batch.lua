@@ -10,14 +10,18 @@ local sub = string.sub
 local function run(args, callbacks)
     local now = struct.pack('<i8', clock(0))
     local results = {}
+    -- Most calls have the function and the header of the one before them.
+    local name, callback, header, timed_header
     local at = 1
     while at <= #args do
-        local last = at + args[at]
-        local header = at + 4 + args[at + 3]
-        if sub(args[header], 1, 8) == ZERO then args[header] = now .. sub(args[header], 9) end
+        local last, first = at + args[at], at + 4 + args[at + 3]
+        if args[at + 2] ~= name then name, callback = args[at + 2], callbacks[string.match(args[at + 2], '^(.*)_')] end
+        if args[first] ~= header then
+            header = args[first]
+            timed_header = sub(header, 1, 8) == ZERO and now .. sub(header, 9) or header
+        end
 
-        local callback = callbacks[string.match(args[at + 2], '^(.*)_')]
-        results[#results + 1] = callback({ unpack(args, at + 4, header - 1) }, { unpack(args, header, last) })
+        results[#results + 1] = callback({ unpack(args, at + 4, first - 1) }, { timed_header, unpack(args, first + 1, last) })
         at = last + 1
     end
     return results

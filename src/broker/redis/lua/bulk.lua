@@ -20,7 +20,7 @@ local to_line = require('ordering').to_line
 local payloads = require('payloads')
 local standings = require('peek').standings
 local PLACE = require('queue').PLACE
-local chunk_of = require('queue').chunk_of
+local as_chunk = require('queue').as_chunk
 local drop = require('queue').drop
 local get_chunk = require('queue').get_chunk
 local get_retry = require('queue').get_retry
@@ -87,7 +87,7 @@ functions.landline_import_chunks = on_queue({
         enqueue(q, e)
         if chunk.acked then
             local count = size_of(read_mask(chunk.acked))
-            drop(q, chunk_of(e), count)
+            drop(q, as_chunk(e), count)
             if count == e.n and q.cur == c then q.cur = q.next_seq else put_mask(q, key_for.set_aside, c, chunk.acked) end
         end
     end
@@ -97,7 +97,7 @@ end)
 
 -- Moves the cursor past an entry. Its messages wait for delivery as released ones do.
 local function pass_entry(q, e)
-    local chunk, mask = chunk_of(e), mask_of(q, e.c)
+    local chunk, mask = as_chunk(e), mask_of(q, e.c)
     q.cur = e.c + e.n
     chunk.unacked, chunk.dirty = unmasked(e, mask), true
     if chunk.unacked == 0 then return end

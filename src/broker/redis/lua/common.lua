@@ -1,10 +1,8 @@
 -- Constants and helpers that most modules use.
 
-local byte = string.byte
 local floor = math.floor
 local format = string.format
 local max = math.max
-local min = math.min
 
 -- format.rs describes the formats.
 local FORMAT, COLOCATED_FORMAT = '1', '2'
@@ -27,10 +25,6 @@ local LEASE_GAP = 1048576
 local ZERO = string.rep('\0', 8)
 local NONE = string.rep('\255', 8)
 
--- The two hexadecimal digits of a byte.
-local HEX = {}
-for value = 0, 255 do HEX[value] = string.format('%02x', value) end
-
 -- A call can set `undo` to a function that runs if the call raises an error.
 local on_error = {}
 
@@ -38,21 +32,36 @@ local function unsupported(key, found)
     return redis.error_reply('LLFORMAT ' .. key .. ' ' .. found)
 end
 
+-- Lua can pass only so many arguments.
 local function bulk(command, key, list)
-    for at = 1, #list, 1000 do redis.call(command, key, unpack(list, at, min(at + 999, #list))) end
+    local from, count = 1, #list
+    while count - from >= 1000 do
+        redis.call(command, key, unpack(list, from, from + 999))
+        from = from + 1000
+    end
+    if count > 0 then redis.call(command, key, unpack(list, from, count)) end
 end
 
--- Of 4 or 8 bytes. A publish asks for the same ID once for each queue, so the last result is kept.
-local last_text, last_hex
-local function hex(text)
-    if text == last_text then return last_hex end
+-- Appends one or two values to a list, and returns the list. Without a list it makes one, which is cheaper than growing an empty
+-- one.
+local function push(list, first, second)
+    if not list then return { first, second } end
 
-    local a, b, c, d, e, f, g, h = byte(text, 1, 8)
-    if not e then return HEX[a] .. HEX[b] .. HEX[c] .. HEX[d] end
+    local size = #list
+    list[size + 1] = first
+    if second then list[size + 2] = second end
+    return list
+end
 
-    last_hex = HEX[a] .. HEX[b] .. HEX[c] .. HEX[d] .. HEX[e] .. HEX[f] .. HEX[g] .. HEX[h]
-    last_text = text
-    return last_hex
+-- Of an ID of 4 or 8 bytes. A call asks for the same few again and again, so the last result of each size is kept.
+local last_ids, last_results = {}, {}
+local function hex(id)
+    local size = #id
+    if last_ids[size] ~= id then
+        local high, low = struct.unpack(size == 4 and '>I4' or '>I4I4', id)
+        last_ids[size], last_results[size] = id, format(size == 4 and '%08x' or '%08x%08x', high, low)
+    end
+    return last_results[size]
 end
 
 -- Every number must pass through this on its way into a command, which tests/instrument.lua enforces. Redis 7.2.4 would write
@@ -85,6 +94,7 @@ return {
     clock = clock,
     hex = hex,
     on_error = on_error,
+    push = push,
     text_of = text_of,
     unsupported = unsupported,
 }

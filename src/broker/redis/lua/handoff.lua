@@ -42,27 +42,34 @@ local function this_process()
     return process
 end
 
+-- The request that a call works on, one at a time. It has the fields of a demand that `new_pick` needs.
+local standing = {}
+
 local function read_standing(q, node)
-    local text = redis.call('HGET', q.key, 'h:' .. hex(node))
+    local field = 'h:' .. hex(node)
+    local text = redis.call('HGET', q.key, field)
     if not text then return nil end
-    local id, session, base, last, left, max_bytes, deadline, max_inflight, per_key, version, busy_since, max_per_key, windows,
-        at = struct.unpack(STANDING, text)
-    return { id = id, session = session, base = base, last = last, left = left, max_bytes = max_bytes, deadline = deadline,
-        max_inflight = max_inflight, per_key = per_key, version = version, busy_since = busy_since, max_per_key = max_per_key,
-        has_key_windows = windows == 1, process = sub(text, at) }
+
+    local s = standing
+    local windows, at
+    s.id, s.session, s.base, s.last, s.max_messages, s.max_bytes, s.deadline_ms, s.max_inflight, s.per_key, s.version,
+        s.busy_since, s.max_per_key, windows, at = struct.unpack(STANDING, text)
+    s.field, s.has_key_windows, s.process = field, windows == 1, sub(text, at)
+    return s
 end
 
 local function pack_standing(s)
-    return struct.pack(STANDING, s.id, s.session, s.base, s.last, s.left, s.max_bytes, s.deadline, s.max_inflight, s.per_key,
-        s.version, s.busy_since, s.max_per_key, s.has_key_windows and 1 or 0) .. this_process()
+    return struct.pack(STANDING, s.id, s.session, s.base, s.last, s.max_messages, s.max_bytes, s.deadline_ms, s.max_inflight,
+        s.per_key, s.version, s.busy_since, s.max_per_key, s.has_key_windows and 1 or 0) .. this_process()
 end
 
--- Stores what is left of a request.
-local function register(q, pick, id, version)
+-- Stores what a pick has left of its demand.
+local function register(q, demand, pick, id, version)
     redis.call('HSET', q.key, 'h:' .. hex(q.node), pack_standing({ id = id, session = pick.session, base = q.lease, last = 0,
-        left = min(pick.most - pick.count, MAX_MESSAGES), max_bytes = min(floor(pick.max_bytes - pick.bytes), MAX_BYTES),
-        deadline = pick.deadline - q.now, max_inflight = pick.max_inflight, per_key = pick.fair and pick.per_key or 0,
-        version = version, busy_since = q.now, max_per_key = pick.max_per_key, has_key_windows = pick.has_key_windows }))
+        max_messages = min(demand.max_messages - pick.count, MAX_MESSAGES),
+        max_bytes = min(floor(pick.max_bytes - pick.bytes), MAX_BYTES), deadline_ms = demand.deadline_ms,
+        max_inflight = demand.max_inflight, per_key = pick.fair and pick.per_key or 0, version = version, busy_since = q.now,
+        max_per_key = pick.max_per_key, has_key_windows = pick.has_key_windows }))
 end
 
 -- Ends the caller's standing request, unless it is newer than `id`, and releases what was handed off after the chunk `claimed`.
@@ -70,7 +77,7 @@ end
 local function withdraw(q, id, claimed, claimed_lease)
     local s = read_standing(q, q.node)
     if not s or s.id > id then return end
-    redis.call('HDEL', q.key, 'h:' .. hex(q.node))
+    redis.call('HDEL', q.key, s.field)
     if s.last > claimed then revoke(q, s.session, s.id < id and max(s.base, claimed_lease) or s.base, claimed) end
 end
 
@@ -82,7 +89,7 @@ end
 local function is_covered(q, s, e)
     if q.out == 0 and q.now - s.busy_since <= MAX_IDLE_MS then s.busy_since = q.now end
     return s.process == this_process() and (s.version == 0 or s.version >= q.version) and q.now - s.busy_since <= MAX_BUSY_MS
-        and e.n <= s.left and e.bytes < s.max_bytes and q.out - q.acked_early + e.n <= s.max_inflight
+        and e.n <= s.max_messages and e.bytes < s.max_bytes and q.out - q.acked_early + e.n <= s.max_inflight
 end
 
 -- Leases the entry that was just enqueued, if it is all that the queue has and only one node waits. Returns that node, its
@@ -94,9 +101,7 @@ local function lease(q, e)
     local s = node and read_standing(q, node)
     if not s or not is_covered(q, s, e) then return end
     if not has_listener(q, node) then return end
-    local pick = new_pick(q, s.session, s.left, s.max_bytes, s.deadline, s.max_inflight, s.per_key, s.max_per_key,
-        s.has_key_windows)
-    e.c = q.cur
+    local pick = new_pick(q, s)
     lease_entry(q, pick, e)
     q.cur = q.next_seq
     -- The response to a publish cannot name the owners of parked keys, so even the caller's node gets notifications.
@@ -109,7 +114,7 @@ end
 -- The share has one chunk, and at most one value with its payload. Lua copies and hashes every new string, so all parts are
 -- joined in one expression.
 local function notification(q, s, share)
-    local lease_text, chunk, body = unpack(share)
+    local lease_text, chunk, body = share[1], share[2], share[3]
     return struct.pack('<c1I2', 'L', #q.key) .. q.key
         .. struct.pack('<I8I8I8I8I8I4', s.id, s.last, q.now, q.due, q.operation + 1, #lease_text) .. lease_text
         .. struct.pack('<I4', #chunk) .. chunk
@@ -125,10 +130,10 @@ local function finish_publish(q, e, source)
     source.body = source.body or redis.call('GET', payloads.key(q, e))
     local message = notification(q, s, encode_share(q, pick, true, source.body))
     s.last = e.c
-    s.left = s.left - pick.count
+    s.max_messages = s.max_messages - pick.count
     s.max_bytes = s.max_bytes - e.bytes
 
-    local status = finish(q, false, 'h:' .. hex(node), pack_standing(s))
+    local status = finish(q, false, s.field, pack_standing(s))
     tell(node, message)
     return status
 end

@@ -1,7 +1,6 @@
 -- The lease function. Its request and response are `Lease` and `Share` in calls/lease.rs.
 
 local on_queue = require('arguments').on_queue
-local INFINITE = require('common').INFINITE
 local handoff = require('handoff')
 local available = require('notify').available
 local register_waiting = require('notify').register_waiting
@@ -33,8 +32,7 @@ end
 
 -- Leases for one of `takers` sessions that share the available messages. `work` carries totals from one session to the next.
 local function lease_for(q, demand, takers, work)
-    local pick = new_pick(q, demand.session, demand.max_messages, demand.max_bytes, demand.deadline_ms, demand.max_inflight,
-        demand.per_key, demand.max_per_key or INFINITE, demand.has_key_windows)
+    local pick = new_pick(q, demand)
     pick.parked = work.parked
     pick.unreserved = demand.unreserved
     pick.max_per_line = demand.max_per_line
@@ -112,7 +110,9 @@ functions.landline_lease = on_queue({
 
     local last = picks[count]
     last.drained = is_drained(q, request.demands[count], last)
-    if last.drained and request.next_standing then handoff.register(q, last, request.next_standing, request.record_version) end
+    if last.drained and request.next_standing then
+        handoff.register(q, request.demands[count], last, request.next_standing, request.record_version)
+    end
     if node_waits or last.drained then register_waiting(q) end
     -- The search stopped early, so there may be more messages.
     if work.parked >= PARKED_PER_CALL then q.available = true end

@@ -74,22 +74,45 @@ local function unchanged(q)
 end
 
 local function write_back(q)
-    flush_lists(q)
-    flush_retries(q)
+    if q.has_details then
+        flush_lists(q)
+        flush_retries(q)
+        flush_keys(q)
+    end
     flush_chunks(q)
-    flush_keys(q)
+end
+
+-- Tells the sessions to which lines of ordering keys are offered. Returns those of the caller's node.
+local function tell_owners(q)
+    local own = ''
+    for session in pairs(q.owners) do
+        local node = sub(session, 1, 4)
+        if node == q.node then
+            own = own .. session
+        else
+            tell(node, struct.pack('<c1c8I2', 'S', session, #q.key) .. q.key)
+        end
+    end
+    return own
+end
+
+local function write_counts(q)
+    for field, change in pairs(q.counts) do
+        redis.call('HINCRBY', q.key, field, text_of(change))
+        q.counts[field] = nil
+    end
 end
 
 -- Writes everything back and answers what every queue function answers first. Further arguments are fields and values for the
 -- queue's hash.
 local function finish(q, offering, ...)
-    remove_acked_late(q)
-    remove_unblocked(q)
-    write_back(q)
-    for field, change in pairs(q.counts) do
-        redis.call('HINCRBY', q.key, field, text_of(change))
-        q.counts[field] = nil
+    if q.has_details then
+        remove_acked_late(q)
+        remove_unblocked(q)
     end
+    write_back(q)
+    if q.has_details then write_counts(q) end
+
     if (q.available or offering) and q.waiting > 0 and not q.detached then offer(q) end
     local due = q.due
     if due < q.announced_due then
@@ -100,22 +123,15 @@ local function finish(q, offering, ...)
         end
         q.announced_due = due
     end
-    for node, notes in pairs(q.remote) do
-        tell(node, struct.pack('<c1I2', 'E', #q.key) .. q.key .. notes)
+    if q.remote then
+        for node, notes in pairs(q.remote) do tell(node, struct.pack('<c1I2', 'E', #q.key) .. q.key .. concat(notes)) end
     end
-    local owners = ''
-    for session in pairs(q.owners) do
-        local node = sub(session, 1, 4)
-        if node == q.node then
-            owners = owners .. session
-        else
-            tell(node, struct.pack('<c1c8I2', 'S', session, #q.key) .. q.key)
-        end
-    end
+    local owners = q.has_details and tell_owners(q) or ''
+
     q.operation = q.operation + 1
     redis.call('HSET', q.key, 's', pack_state(q), ...)
     local head = struct.pack('<I8I8I8I4I1I4', q.now, due, q.operation, q.wakes, q.dead and 1 or 0, q.expired)
-    return head, concat(q.ended), owners
+    return head, q.ended and concat(q.ended) or '', owners
 end
 
 local function register_waiting(q)

@@ -10,9 +10,9 @@
 -- The hash is created with the second holder and removed with the payload, so a payload without one has only ever had one holder.
 
 local bulk = require('common').bulk
+local push = require('common').push
 local key_for = require('keys')
 
-local band = bit.band
 local byte = string.byte
 local min = math.min
 local sub = string.sub
@@ -38,7 +38,7 @@ local function name_of(holder)
 end
 
 local function is_shared(e)
-    return band(e.flags, SHARED) > 0
+    return e.flags % (2 * SHARED) >= SHARED
 end
 
 local function entry_of(text)
@@ -90,11 +90,8 @@ local function share(topic, e, holders)
     redis.call('RENAME', key_for.payload(topic, e.payload), key_for.shared_payload(topic, e.payload))
     if #holders == 1 then return end
 
-    local fields = {}
-    for at, holder in ipairs(holders) do
-        fields[2 * at - 1] = name_of(holder)
-        fields[2 * at] = ALL
-    end
+    local fields
+    for at = 1, #holders do fields = push(fields, name_of(holders[at]), ALL) end
     bulk('HSET', key_for.payload_holders(topic, e.payload), fields)
 end
 
@@ -121,18 +118,20 @@ local function refer(holder, e, source)
 end
 
 -- Removes a holder from a shared payload, and returns whether it was the last.
-local function leave(holder, e)
-    local holders = key_for.payload_holders(holder.topic, e.payload)
+local function leave(topic, name, e)
+    local holders = key_for.payload_holders(topic, e.payload)
     local count = redis.call('HLEN', holders)
-    return count == 0 or redis.call('HDEL', holders, name_of(holder)) == count
+    return count == 0 or redis.call('HDEL', holders, name) == count
 end
 
 -- Ends a holder's use of the payloads of some entries. Repeating it has no effect.
 local function release(holder, entries)
-    local unused = {}
-    for _, e in ipairs(entries) do
-        if not is_shared(e) or (holder.topic and leave(holder, e)) then unused[#unused + 1] = key(holder, e) end
+    local name, unused = name_of(holder), nil
+    for at = 1, #entries do
+        local e = entries[at]
+        if not is_shared(e) or (holder.topic and leave(holder.topic, name, e)) then unused = push(unused, key(holder, e)) end
     end
+    if not unused then return end
 
     for from = 1, #unused, 1000 do redis.call('UNLINK', unpack(unused, from, min(from + 999, #unused))) end
 end

@@ -13,7 +13,7 @@ local offsets = require('pick').offsets
 local EARLY_ACKS = require('queue').EARLY_ACKS
 local PLACE = require('queue').PLACE
 local RETRY = require('queue').RETRY
-local chunk_of = require('queue').chunk_of
+local as_chunk = require('queue').as_chunk
 local get_chunk = require('queue').get_chunk
 local get_stored_retries = require('queue').get_stored_retries
 local key_of = require('queue').key_of
@@ -168,7 +168,7 @@ local function peek_fresh(q, look, from)
         -- The one under the cursor was shown as a chunk if any of it was given.
         if not (e.c == q.cur and q.skip > 0) then
             if look.left == 0 then return e.c end
-            local done, stop = show(q, look, e.c, chunk_of(e), max(from - e.c, 0), 0, {})
+            local done, stop = show(q, look, e.c, as_chunk(e), max(from - e.c, 0), 0, {})
             if not done then return stop end
         end
         at = e.c + e.n

@@ -5,6 +5,7 @@ local NONE = require('common').NONE
 local ZERO = require('common').ZERO
 local bulk = require('common').bulk
 local on_error = require('common').on_error
+local push = require('common').push
 local text_of = require('common').text_of
 local key_for = require('keys')
 local mask_of = require('masks').mask_of
@@ -21,7 +22,7 @@ local read_missing_keys = require('ordering').read_missing_keys
 local payloads = require('payloads')
 local OFFER_MS = require('queue').OFFER_MS
 local PLACE = require('queue').PLACE
-local chunk_of = require('queue').chunk_of
+local as_chunk = require('queue').as_chunk
 local flush_lists = require('queue').flush_lists
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
@@ -63,15 +64,14 @@ local function offsets(q, e, lo, hi)
     return ends
 end
 
--- The limits of one session's request, and what is picked for it. `per_key` is 0 without a fair share.
--- Fields that are set later are listed too, because growing a table is slow.
-local function new_pick(q, session, most, max_bytes, deadline, max_inflight, per_key, max_per_key, has_key_windows)
-    return { session = session, most = most, max_bytes = max_bytes, deadline = q.now + deadline, max_inflight = max_inflight,
-        left = q.detached and 0 or min(most, max(max_inflight - q.out + q.acked_early, 0)), bytes = 0, count = 0, lease = 0,
-        parked = 0, takers = 1, parts = {}, order = {}, fair = per_key > 0,
-        per_key = per_key > 0 and per_key < max_per_key and per_key or max_per_key,
-        max_per_key = max_per_key, has_key_windows = has_key_windows,
-        unreserved = nil, max_per_line = nil, in_grace = nil, drained = nil }
+-- The limits of one session's demand, and what is picked for it. `per_key` is 0 without a fair share.
+local function new_pick(q, demand)
+    local per_key, max_per_key = demand.per_key, demand.max_per_key or INFINITE
+    local room = q.detached and 0 or demand.max_inflight - q.out + q.acked_early
+    return { session = demand.session, max_bytes = demand.max_bytes, deadline = q.now + demand.deadline_ms,
+        left = room > 0 and min(demand.max_messages, room) or 0, bytes = 0, count = 0, parked = 0, takers = 1, parts = false,
+        fair = per_key > 0, per_key = per_key > 0 and per_key < max_per_key and per_key or max_per_key,
+        max_per_key = max_per_key, has_key_windows = demand.has_key_windows }
 end
 
 -- Whether the session must leave this redelivery to others. `in_grace` has attempts by sequence; see broker/grace.rs.
@@ -110,36 +110,30 @@ local function room_of(key, pick)
     return min(pick.has_key_windows and key.window and key.window_left or INFINITE, pick.max_per_key) - key.count
 end
 
-local function pick_of(pick, c, chunk)
-    local part = pick.parts[c]
+-- Adds the messages `lo` to `hi` to the chunk's `part`, which is what the pick has of that chunk: `count` messages from `lo` to
+-- `hi`, or only those in `marks`.
+local function give_range(pick, chunk, lo, hi, bytes)
+    local count, part = hi - lo + 1, chunk.part
+    pick.left, pick.count, pick.bytes = pick.left - count, pick.count + count, pick.bytes + bytes
     if not part then
-        part = { chunk = chunk, lo = 65535, hi = -1, count = 0, marks = nil, marked = false, retried = false, failures = nil }
-        pick.parts[c] = part
-        pick.order[#pick.order + 1] = c
+        chunk.part = { chunk = chunk, lo = lo, hi = hi, count = count }
+        pick.parts = push(pick.parts, chunk.part)
+        return
     end
-    return part
-end
 
-local function count_in(pick, count, bytes)
-    pick.left = pick.left - count
-    pick.count = pick.count + count
-    pick.bytes = pick.bytes + bytes
-end
-
--- Gives the messages `lo` to `hi` of a chunk that nothing else is known about.
-local function give_range(pick, c, chunk, lo, hi, bytes)
-    local part = pick_of(pick, c, chunk)
-    if part.marks or part.count > 0 then
-        part.marks = part.marks or {}
-        if part.lo <= part.hi and not part.marked then
-            for index = part.lo, part.hi do part.marks[index] = true end
-        end
-        part.marked = true
-        for index = lo, hi do part.marks[index] = true end
+    local marks = part.marks
+    if not marks and lo ~= part.hi + 1 then
+        marks = {}
+        for index = part.lo, part.hi do marks[index] = true end
+        part.marks = marks
     end
-    part.lo, part.hi = min(part.lo, lo), max(part.hi, hi)
-    part.count = part.count + hi - lo + 1
-    count_in(pick, hi - lo + 1, bytes)
+    if marks then
+        for index = lo, hi do marks[index] = true end
+    end
+
+    if lo < part.lo then part.lo = lo end
+    if hi > part.hi then part.hi = hi end
+    part.count = part.count + count
 end
 
 local function message_bytes(q, pick, chunk, index)
@@ -150,27 +144,15 @@ local function message_bytes(q, pick, chunk, index)
 end
 
 local function give(q, pick, c, chunk, index)
-    local bytes = message_bytes(q, pick, chunk, index)
-    local part = pick.parts[c]
-    if part and part.marked then
-        part.marks[index] = true
-        if index < part.lo then part.lo = index end
-        if index > part.hi then part.hi = index end
-        part.count = part.count + 1
-        count_in(pick, 1, bytes)
-    else
-        give_range(pick, c, chunk, index, index, bytes)
-    end
+    give_range(pick, chunk, index, index, message_bytes(q, pick, chunk, index))
+
     local retry = chunk.touched and live_retry(q, c + index)
-    if retry then
-        retry.place, retry.dirty = 'L', true
-        part = pick.parts[c]
-        part.retried = true
-        if retry.failures > 0 then
-            local list = part.failures or {}
-            list[#list + 1] = struct.pack('<I2I2I2', index, min(retry.failures, 65535), min(retry.counted, 65535))
-            part.failures = list
-        end
+    if not retry then return end
+
+    local part = chunk.part
+    retry.place, retry.dirty, part.retried = 'L', true, true
+    if retry.failures > 0 then
+        part.failures = push(part.failures, struct.pack('<I2I2I2', index, min(retry.failures, 65535), min(retry.counted, 65535)))
     end
 end
 
@@ -358,7 +340,7 @@ local function lease_entry_keyed(q, pick, e, chunk, lo, mask)
         local count = min(pick.left, e.n - lo)
         if is_open(key, pick) and key.count + count <= pick.per_key and count <= room_of(key, pick) then
             key_start(key, pick.session, c, count)
-            give_range(pick, c, chunk, lo, lo + count - 1, share * count)
+            give_range(pick, chunk, lo, lo + count - 1, share * count)
             return lo + count
         end
     end
@@ -380,12 +362,12 @@ local function lease_entry_keyed(q, pick, e, chunk, lo, mask)
             first = first or index
             left = left - 1
         elseif first then
-            give_range(pick, c, chunk, first, index - 1, share * (index - first))
+            give_range(pick, chunk, first, index - 1, share * (index - first))
             first = nil
         end
         index = index + 1
     end
-    if first then give_range(pick, c, chunk, first, index - 1, share * (index - first)) end
+    if first then give_range(pick, chunk, first, index - 1, share * (index - first)) end
     return index
 end
 
@@ -404,7 +386,7 @@ local function lease_entry(q, pick, e)
     if lo > 0 and not chunk then return e.n end
     local mask = mask_of(q, e.c)
     if not chunk then
-        chunk = chunk_of(e)
+        chunk = as_chunk(e)
         if mask then chunk.unacked = unmasked(e, mask) end
         q.chunks[e.c] = chunk
     end
@@ -417,7 +399,7 @@ local function lease_entry(q, pick, e)
     chunk.dirty = true
     if mask or (q.ordered and e.keys ~= '') then return lease_entry_keyed(q, pick, e, chunk, lo, mask) end
     local count, bytes = fit(q, pick, e, lo)
-    if count > 0 then give_range(pick, e.c, chunk, lo, lo + count - 1, bytes) end
+    if count > 0 then give_range(pick, chunk, lo, lo + count - 1, bytes) end
     return lo + count
 end
 
@@ -428,7 +410,6 @@ local function lease_fresh(q, pick)
     local open = q.skip > 0 and get_chunk(q, q.cur)
     if open then
         -- In the middle of an entry the chunk says what the index would.
-        open.c = q.cur
         local stop = lease_entry(q, pick, open)
         if stop < open.n then
             q.skip = stop
@@ -438,9 +419,9 @@ local function lease_fresh(q, pick)
     end
     while wants(pick) and pick.parked < PARKED_PER_CALL and q.cur < q.next_seq do
         local rows = redis.call('XRANGE', key_for.index(q.key), text_of(q.cur), '+', 'COUNT', text_of(batch))
-        for _, row in ipairs(rows) do
+        for at = 1, #rows do
             if not wants(pick) or pick.parked >= PARKED_PER_CALL then return end
-            local e = read_entry(row)
+            local e = read_entry(rows[at])
             if e.c ~= q.cur then q.cur, q.skip = e.c, 0 end
             size = e.n
             local stop = lease_entry(q, pick, e)

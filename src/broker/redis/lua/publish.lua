@@ -148,7 +148,7 @@ local function add_to_queue(t, request, recipient, whole, may_move)
         complete(e, t.id, t.ms)
     else
         e = { payload = whole.payload, n = whole.n, bytes = whole.bytes, flags = whole.flags, keys = whole.keys, id = t.id,
-            ms = t.ms, before = 0 }
+            ms = t.ms, before = 0, c = 0 }
     end
     if not q.ordered then e.keys = '' end
 
@@ -182,7 +182,8 @@ functions.landline_publish = on_key({
     local recipients = request.recipients
     -- The queues that get all messages, and the topic's log if it keeps them.
     local holders = {}
-    for at, recipient in ipairs(recipients) do
+    for at = 1, #recipients do
+        local recipient = recipients[at]
         recipient.key = keys[at + 1]
         recipient.topic = topic
         recipient.unindexed = recipient.chunk and read_part(recipient.chunk)

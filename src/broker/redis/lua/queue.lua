@@ -6,12 +6,14 @@ local WITH_SHARING = require('common').WITH_SHARING
 local ZERO = require('common').ZERO
 local bulk = require('common').bulk
 local clock = require('common').clock
+local push = require('common').push
 local text_of = require('common').text_of
 local unsupported = require('common').unsupported
 local key_for = require('keys')
 local put_mask = require('masks').put_mask
 local payloads = require('payloads')
-local pack_set = require('sets').pack_set
+local PACK_SET = require('sets').PACK_SET
+local UNPACK_SET = require('sets').UNPACK_SET
 local set_of = require('sets').set_of
 local size_of = require('sets').size_of
 local split = require('sets').split
@@ -55,11 +57,13 @@ local CONFIG = '<'
     .. 'I8' -- retention: the retention period
     .. 'I1I1' -- retain, detached: whether acknowledged messages are retained, and whether the queue is detached
     .. 'I8' -- version: the record's version at its latest update, or 0; INFINITE once the queue is closed
-local CHUNK = '<c8I2I2I4I8I8I1I2'
-local LEASE = '<I8c8I8I8I1'
--- The same with the beginning of its set.
-local LEASE_AND_SET = LEASE .. 'I2I2I2'
-local ENTRY = '<c8I2I4I8I8I1I8I2'
+-- A chunk, and an entry of the index. Each ends with the length of the ordering keys' hashes, which follow.
+local CHUNK, ENTRY = '<c8I2I2I4I8I8I1I2', '<c8I2I4I8I8I1I8I2'
+local UNPACK_CHUNK, UNPACK_ENTRY = CHUNK .. 'c0', ENTRY .. 'c0'
+-- A chunk is followed by its leases.
+local PACK_LEASE, UNPACK_LEASE = '<I8c8I8I8I1' .. PACK_SET, '<I8c8I8I8I1' .. UNPACK_SET
+-- What tells a node that messages have left a lease: its session, the chunk and its number.
+local ENDED = '<c8I8I8' .. PACK_SET
 local RETRY = '<I2I2c1I8I8I8'
 local PLACE = '<I8I2'
 -- How long a key's line is offered to the session that has its first messages. Many sessions are one pull, and leave what they
@@ -95,7 +99,7 @@ end
 -- The queue that a call works on, one at a time. Its table is used again and again: making one of this size would cost more than
 -- the rest of opening a queue.
 local current = {
-    key = '', topic = '', header = '',
+    key = '', topic = '', header = '', name = false, is_colocated = false,
     -- From the call's header: the node, and the highest operation numbers that it has seen and has confirmed with the replicas.
     node = '', seen = 0, confirmed = 0,
     -- The queue's time, and how far that is ahead of the server's.
@@ -111,15 +115,33 @@ local current = {
     next_seq = 1, cur = 1, skip = 0, lease = 0, barrier = 0, acked_early = 0, unacked = 0, bytes = 0, stored = 0, out = 0,
     total = 0, operation = 0, due = INFINITE, announced_due = INFINITE, waiting = 0, redelivered = 0, gaps_before = 0, masked = 0,
     pinned_before = 0, retained_from = 0, last = 0, used = 0,
-    -- What the call has read, and what it has yet to write or to report.
-    chunks = {}, retries = {}, keys = {}, same = {}, ended = {}, remote = {}, owners = {},
-    to_front = {}, to_back = {}, to_free = {}, to_owned = {}, to_park = {}, counts = {}, redeliveries = {},
-    -- The ordering keys whose early acks may no longer wait for any message.
-    unblocked = {},
+    -- The chunks that the call has read, and the ended leases that it reports to this node and to others.
+    chunks = {}, ended = false, remote = false,
+    has_details = false,
 }
--- What of it is filled by a call.
-local MAPS = { 'chunks', 'retries', 'keys', 'same', 'remote', 'owners', 'to_owned', 'to_park', 'counts', 'unblocked' }
-local LISTS = { 'ended', 'to_front', 'to_back', 'to_free', 'redeliveries' }
+
+-- The details are what a call knows of single messages and ordering keys, and has yet to write or to report. Many calls need
+-- none, so the first use of one makes them all.
+local DETAILS = {
+    retries = true, keys = true, same = true, owners = true, counts = true, redeliveries = true,
+    to_front = true, to_back = true, to_free = true, to_owned = true, to_park = true,
+    -- The ordering keys whose early acks may no longer wait for any message.
+    unblocked = true,
+}
+setmetatable(current, {
+    __index = function(q, wanted)
+        if not DETAILS[wanted] then return nil end
+
+        for name in pairs(DETAILS) do q[name] = {} end
+        q.has_details = true
+        return q[wanted]
+    end,
+})
+
+local function forget_details(q)
+    for name in pairs(DETAILS) do q[name] = nil end
+    q.has_details = false
+end
 
 -- Changes one of the counters of deferred messages when the queue is written back.
 local function count_deferred(q, field, change)
@@ -131,12 +153,9 @@ local function begin_queue(key, node, seen, confirmed)
     local q = current
     q.key, q.node, q.seen, q.confirmed, q.ahead = key, node, seen, confirmed, 0
     q.wakes, q.expired, q.dead, q.available = 0, 0, false, false
-    for at = 1, #MAPS do
-        if next(q[MAPS[at]]) then q[MAPS[at]] = {} end
-    end
-    for at = 1, #LISTS do
-        if q[LISTS[at]][1] then q[LISTS[at]] = {} end
-    end
+    q.ended, q.remote = false, false
+    if next(q.chunks) then q.chunks = {} end
+    if q.has_details then forget_details(q) end
     return q
 end
 
@@ -181,10 +200,9 @@ local function open_at(key, header, now)
     if q.version == INFINITE then return nil, redis.error_reply('LLGONE the queue is closed') end
     read_state(q, stored[3])
     now = now or clock(set_ms)
-    q.now = max(now, q.last)
     -- The queue's time stands still after the server's clock was set back, but new messages get the server's time.
-    q.ahead = q.now - now
-    q.last = q.now
+    if now < q.last then q.ahead = q.last - now else q.last = now end
+    q.now = q.last
     advance_leases_to(q, q.now)
     return q
 end
@@ -197,80 +215,84 @@ local function first_deadline(leases)
     return deadline
 end
 
--- A lease keeps the `text` that it was read from. Whoever changes the lease removes that.
-local function read_chunk(text)
-    local payload, n, unacked, bytes, ms, id, flags, length, at = struct.unpack(CHUNK, text)
-    local keys = length > 0 and sub(text, at, at + length - 1) or ''
-    at = at + length
-    local leases, size = {}, #text
-    while at <= size do
-        local start = at
-        local number, session, from, deadline, redelivered, lo, hi, bits, next = struct.unpack(LEASE_AND_SET, text, at)
-        local set
-        set, at = set_of(text, lo, hi, bits, next)
-        leases[#leases + 1] = { lease = number, session = session, at = from, deadline = deadline,
-            redelivered = redelivered == 1, set = set, text = sub(text, start, at - 1) }
+-- A chunk is an entry of the index that the cursor has reached, with its leases. `name` is `c` as text, and `noted` is its score
+-- in `:ls`. A lease keeps the `text` that it was read from, and whoever changes the lease removes that.
+local function read_chunk(text, name, c)
+    local payload, n, unacked, bytes, ms, id, flags, keys, at = struct.unpack(UNPACK_CHUNK, text)
+    local leases
+    while at <= #text do
+        local number, session, began, deadline, redelivered, lo, hi, bm, after = struct.unpack(UNPACK_LEASE, text, at)
+        leases = push(leases, { lease = number, session = session, at = began, deadline = deadline,
+            redelivered = redelivered == 1, set = set_of(lo, hi, bm), text = sub(text, at, after - 1) })
+        at = after
     end
-    return { payload = payload, n = n, unacked = unacked, bytes = bytes, ms = ms, id = id, flags = flags, keys = keys,
-        leases = leases, dirty = false, fresh = false, touched = false, noted = first_deadline(leases) }
+    leases = leases or {}
+    return { c = c, name = name, payload = payload, n = n, unacked = unacked, bytes = bytes, ms = ms, id = id, flags = flags,
+        keys = keys, leases = leases, noted = first_deadline(leases) }
 end
 
+local function pack_lease(lease)
+    local set = lease.set
+    local bm = set.bm or ''
+    return struct.pack(PACK_LEASE, lease.lease, lease.session, lease.at, lease.deadline, lease.redelivered and 1 or 0, set.lo,
+        set.hi, #bm) .. bm
+end
+
+local packed_leases = {}
+
 local function pack_chunk(chunk)
-    local head = struct.pack(CHUNK, chunk.payload, chunk.n, chunk.unacked, chunk.bytes, chunk.ms, chunk.id, chunk.flags,
-        #chunk.keys)
-    local parts = {}
-    for at, lease in ipairs(chunk.leases) do
-        parts[at] = lease.text
-            or struct.pack(LEASE, lease.lease, lease.session, lease.at, lease.deadline, lease.redelivered and 1 or 0)
-                .. pack_set(lease.set)
-    end
+    local leases = chunk.leases
+    for at = 1, #leases do packed_leases[at] = leases[at].text or pack_lease(leases[at]) end
+
     -- The keys may be long, and `concat` would copy them with every part.
-    return head .. chunk.keys .. concat(parts)
+    return struct.pack(CHUNK, chunk.payload, chunk.n, chunk.unacked, chunk.bytes, chunk.ms, chunk.id, chunk.flags, #chunk.keys)
+        .. chunk.keys .. concat(packed_leases, '', 1, #leases)
 end
 
 local function get_chunk(q, c)
     local chunk = q.chunks[c]
     if chunk == nil then
-        local text = redis.call('HGET', key_for.chunks(q.key), text_of(c))
-        chunk = text and read_chunk(text) or false
+        local name = text_of(c)
+        local text = redis.call('HGET', key_for.chunks(q.key), name)
+        chunk = text and read_chunk(text, name, c)
         q.chunks[c] = chunk
     end
     return chunk or nil
 end
 
--- Reads the fields of a hash that `numbers[from]` to `numbers[last]` name.
+-- Reads the fields of a hash that `numbers[from]` to `numbers[last]` name. Also returns their names.
 local function get_numbered(key, numbers, from, last)
-    local fields = {}
-    for at = from, last do fields[at - from + 1] = text_of(numbers[at]) end
-    return redis.call('HMGET', key, unpack(fields))
+    local names = { text_of(numbers[from]) }
+    for at = from + 1, last do names[at - from + 1] = text_of(numbers[at]) end
+    return redis.call('HMGET', key, unpack(names)), names
 end
 
 local function load_chunks(q, list)
-    local missing = {}
-    for _, c in ipairs(list) do
-        if q.chunks[c] == nil then
-            missing[#missing + 1] = c
-            q.chunks[c] = false
-        end
+    local chunks, missing = q.chunks, nil
+    for at = 1, #list do
+        local c = list[at]
+        if chunks[c] == nil then missing, chunks[c] = push(missing, c), false end
     end
-    for from = 1, #missing, 1000 do
-        local last = min(from + 999, #missing)
-        local texts = get_numbered(key_for.chunks(q.key), missing, from, last)
-        for at, text in ipairs(texts) do
-            if text then q.chunks[missing[from + at - 1]] = read_chunk(text) end
+    for from = 1, missing and #missing or 0, 1000 do
+        local texts, names = get_numbered(key_for.chunks(q.key), missing, from, min(from + 999, #missing))
+        for at = 1, #texts do
+            local c = missing[from + at - 1]
+            chunks[c] = texts[at] and read_chunk(texts[at], names[at], c)
         end
     end
 end
 
 -- Reads one entry of the index.
 local function read_entry(row)
-    local text = row[2][2]
-    local payload, n, bytes, ms, id, flags, before, length, at = struct.unpack(ENTRY, text)
+    local field, text = row[2][1], row[2][2]
+    local payload, n, bytes, ms, id, flags, before, keys, after = struct.unpack(UNPACK_ENTRY, text)
     -- Loops over the index advance by an entry's count, so one of 0 would never let them end.
-    if row[2][1] ~= 'd' or n == 0 or #text ~= at + length - 1 then error('invalid index entry') end
-    -- The id is the sequence and '-0'.
-    return { c = tonumber(sub(row[1], 1, -3)), payload = payload, n = n, bytes = bytes, ms = ms, id = id, flags = flags,
-        before = before, keys = length > 0 and sub(text, at, at + length - 1) or '' }
+    if field ~= 'd' or n == 0 or after ~= #text + 1 then error('invalid index entry') end
+
+    -- The ID is the sequence and '-0'.
+    local name = sub(row[1], 1, -3)
+    return { c = name + 0, name = name, payload = payload, n = n, bytes = bytes, ms = ms, id = id, flags = flags, before = before,
+        keys = keys }
 end
 
 -- The first entry published at `ms` or later, or nil.
@@ -290,14 +312,15 @@ local function find_entry(q, ms)
     return rows[1] and read_entry(rows[1])
 end
 
-local function write_entry(q, c, e)
-    redis.call('XADD', key_for.index(q.key), text_of(c) .. '-0', 'd',
+local function write_entry(q, e)
+    redis.call('XADD', key_for.index(q.key), e.name .. '-0', 'd',
         struct.pack(ENTRY, e.payload, e.n, e.bytes, e.ms, e.id, e.flags, e.before, #e.keys) .. e.keys)
 end
 
-local function chunk_of(e)
-    return { payload = e.payload, n = e.n, unacked = e.n, bytes = e.bytes, ms = e.ms, id = e.id, flags = e.flags, keys = e.keys,
-        leases = {}, dirty = false, fresh = true, touched = false, noted = INFINITE }
+-- Makes an entry the chunk of its messages, none of which is acknowledged or leased.
+local function as_chunk(e)
+    e.unacked, e.leases, e.noted = e.n, {}, INFINITE
+    return e
 end
 
 -- The ordering key hash of a message, nil without one.
@@ -308,18 +331,12 @@ local function key_of(q, chunk, index)
     return key
 end
 
--- Bytes of a chunk that count as backlog: its share by number of messages.
-local function backlog(chunk)
-    return floor(chunk.bytes * chunk.unacked / chunk.n)
-end
-
--- `count` messages of the chunk are gone for good.
+-- `count` messages of the chunk are gone for good. Its bytes count as backlog by its share of unacknowledged messages.
 local function drop(q, chunk, count)
-    local before = backlog(chunk)
-    chunk.unacked = chunk.unacked - count
-    chunk.dirty = true
+    local bytes, n, left = chunk.bytes, chunk.n, chunk.unacked - count
+    q.bytes = q.bytes - floor(bytes * chunk.unacked / n) + floor(bytes * left / n)
     q.unacked = q.unacked - count
-    q.bytes = q.bytes - before + backlog(chunk)
+    chunk.unacked, chunk.dirty = left, true
 end
 
 -- ---- messages that were delivered before
@@ -415,12 +432,14 @@ end
 
 -- Tells the node of a lease's session that the messages no longer count against its flow control.
 local function report_ended(q, c, lease, set)
-    local note = struct.pack('<c8I8I8', lease.session, c, lease.lease) .. pack_set(set)
+    local bm = set.bm or ''
+    local note = struct.pack(ENDED, lease.session, c, lease.lease, set.lo, set.hi, #bm) .. bm
     local node = sub(lease.session, 1, 4)
     if node == q.node then
-        q.ended[#q.ended + 1] = note
+        q.ended = push(q.ended, note)
     else
-        q.remote[node] = (q.remote[node] or '') .. note
+        q.remote = q.remote or {}
+        q.remote[node] = push(q.remote[node], note)
     end
 end
 
@@ -439,7 +458,7 @@ end
 -- Takes a set of messages out of the chunk's leases of this number, or of any without one. Returns the parts that were leased,
 -- each as a lease, and the rest of the set. Early acks stay, unless `with_early_acks` is set.
 local function take(chunk, number, set, with_early_acks)
-    local leases, taken, kept = chunk.leases, {}, 0
+    local leases, taken, kept = chunk.leases, nil, 0
     for at = 1, #leases do
         local lease = leases[at]
         local part, rest
@@ -453,13 +472,13 @@ local function take(chunk, number, set, with_early_acks)
             leases[kept] = lease
         end
         if part then
-            taken[#taken + 1] = not rest and lease or { lease = lease.lease, session = lease.session, at = lease.at,
-                deadline = lease.deadline, redelivered = lease.redelivered, set = part }
+            taken = push(taken, not rest and lease or { lease = lease.lease, session = lease.session, at = lease.at,
+                deadline = lease.deadline, redelivered = lease.redelivered, set = part })
             lease.set, lease.text, chunk.dirty = rest or part, nil, true
             set = without(set, part)
         end
     end
-    return taken, set
+    return taken or {}, set
 end
 
 -- The same, and ends those leases.
@@ -479,6 +498,8 @@ end
 -- ---- write back
 
 local function flush_lists(q)
+    if not q.has_details then return end
+
     if #q.to_front > 0 then
         bulk('LPUSH', key_for.ready(q.key), q.to_front)
         q.to_front = {}
@@ -505,52 +526,54 @@ local function flush_lists(q)
 end
 
 -- A finished chunk leaves the index unless its messages are kept for seeking.
-local function forget_entries(q, list)
-    local ids = {}
-    for _, e in ipairs(list) do
-        ids[#ids + 1] = text_of(e.c) .. '-0'
+local function forget_entries(q, entries)
+    local ids
+    for at = 1, #entries do
+        local e = entries[at]
+        ids = push(ids, e.name .. '-0')
         q.stored = q.stored - e.n
-        q.gaps_before = max(q.gaps_before, e.c + e.n)
+        if e.c + e.n > q.gaps_before then q.gaps_before = e.c + e.n end
     end
-    bulk('XDEL', key_for.index(q.key), ids)
-    payloads.release(q, list)
+    if ids then bulk('XDEL', key_for.index(q.key), ids) end
+    payloads.release(q, entries)
 end
 
 local function flush_chunks(q)
     if not next(q.chunks) then return end
-    local put, gone, due, finished = {}, {}, {}, {}
+
+    local put, gone, due, finished
+    -- The chunks of one lease have the same deadline.
+    local last_deadline, score
     for c, chunk in pairs(q.chunks) do
-        if chunk and chunk.dirty then
-            local name = text_of(c)
-            if chunk.unacked <= 0 then
-                gone[#gone + 1] = name
-                if q.retain then
-                    if c < q.retained_from then put_mask(q, key_for.set_aside, c, '*') end
-                elseif c < q.pinned_before then
-                    put_mask(q, key_for.gone, c, '*')
-                else
-                    finished[#finished + 1] = { c = c, payload = chunk.payload, flags = chunk.flags, n = chunk.n }
-                end
+        if chunk and chunk.dirty and chunk.unacked > 0 then
+            put = push(put, chunk.name, pack_chunk(chunk))
+
+            local deadline = first_deadline(chunk.leases)
+            if deadline ~= chunk.noted and chunk.leases[1] then
+                if deadline ~= last_deadline then last_deadline, score = deadline, text_of(deadline) end
+                due = push(due, score, chunk.name)
+            elseif deadline ~= chunk.noted then
+                redis.call('ZREM', key_for.deadlines(q.key), chunk.name)
+            end
+        elseif chunk and chunk.dirty then
+            gone = push(gone, chunk.name)
+            if q.retain then
+                if c < q.retained_from then put_mask(q, key_for.set_aside, c, '*') end
+            elseif c < q.pinned_before then
+                put_mask(q, key_for.gone, c, '*')
             else
-                put[#put + 1] = name
-                put[#put + 1] = pack_chunk(chunk)
-                local deadline = first_deadline(chunk.leases)
-                if deadline ~= chunk.noted and #chunk.leases > 0 then
-                    due[#due + 1] = text_of(deadline)
-                    due[#due + 1] = name
-                elseif deadline ~= chunk.noted then
-                    redis.call('ZREM', key_for.deadlines(q.key), text_of(c))
-                end
+                finished = push(finished, chunk)
             end
         end
     end
-    if #put > 0 then bulk('HSET', key_for.chunks(q.key), put) end
-    if #due > 0 then bulk('ZADD', key_for.deadlines(q.key), due) end
-    if #gone > 0 then
+
+    if put then bulk('HSET', key_for.chunks(q.key), put) end
+    if due then bulk('ZADD', key_for.deadlines(q.key), due) end
+    if gone then
         bulk('HDEL', key_for.chunks(q.key), gone)
         bulk('ZREM', key_for.deadlines(q.key), gone)
     end
-    if #finished > 0 then forget_entries(q, finished) end
+    if finished then forget_entries(q, finished) end
     q.chunks = {}
 end
 
@@ -590,8 +613,8 @@ return {
     RETRY = RETRY,
     TIMED_LEASES = TIMED_LEASES,
     advance_leases_to = advance_leases_to,
+    as_chunk = as_chunk,
     by = by,
-    chunk_of = chunk_of,
     count_deferred = count_deferred,
     current = current,
     drop = drop,
@@ -602,6 +625,7 @@ return {
     flush_chunks = flush_chunks,
     flush_lists = flush_lists,
     flush_retries = flush_retries,
+    forget_details = forget_details,
     forget_entries = forget_entries,
     forget_retry = forget_retry,
     fresh_queue = fresh_queue,

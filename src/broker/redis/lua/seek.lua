@@ -15,6 +15,7 @@ local standings = require('peek').standings
 local end_lease = require('queue').end_lease
 local find_entry = require('queue').find_entry
 local flush_chunks = require('queue').flush_chunks
+local forget_details = require('queue').forget_details
 local get_chunk = require('queue').get_chunk
 local read_entry = require('queue').read_entry
 local from_marks = require('sets').from_marks
@@ -43,8 +44,8 @@ local function drop_deliveries(q)
     end
     for _, key in ipairs(DELIVERY_KEYS) do redis.call('UNLINK', key(q.key)) end
     redis.call('HDEL', q.key, 'du', 'dk', 'dm')
-    q.chunks, q.retries, q.keys, q.counts, q.unblocked = {}, {}, {}, {}, {}
-    q.to_front, q.to_back, q.to_free, q.to_owned, q.to_park = {}, {}, {}, {}, {}
+    q.chunks = {}
+    forget_details(q)
     drop_lines(q)
 end
 

@@ -8,7 +8,6 @@ local concat = table.concat
 local floor = math.floor
 local max = math.max
 local min = math.min
-local sub = string.sub
 
 -- For each value of a byte: the number of bits that are set, the lowest of them, and the highest.
 local POP, LOW, HIGH = { [0] = 0 }, {}, {}
@@ -73,6 +72,7 @@ end
 -- What of `a` is not in `b`. Either can be nil.
 local function without(a, b)
     if not (a and b) then return a end
+
     local _, rest = split(a, b)
     return rest
 end
@@ -127,21 +127,24 @@ local function has(set, index)
     return floor((byte(set.bm, floor(index / 8) + 1) or 0) / 2 ^ (index % 8)) % 2 == 1
 end
 
+-- A packed set: `lo`, `hi`, and the length of `bm`, which follows. Records that end with a set append these to their own format.
+local PACK_SET, UNPACK_SET = '<I2I2I2', '<I2I2I2c0'
+
 local function pack_set(set)
-    local bm = set.bm
-    if not bm then return struct.pack('<I2I2I2', set.lo, set.hi, 0) end
-    return struct.pack('<I2I2I2', set.lo, set.hi, #bm) .. bm
+    local bm = set.bm or ''
+    return struct.pack(PACK_SET, set.lo, set.hi, #bm) .. bm
 end
 
--- A set of which the fixed part was read; its bits are in the text from `at` on. Answers what is behind them too.
-local function set_of(text, lo, hi, length, at)
-    if length == 0 then return { lo = lo, hi = hi, count = hi - lo + 1, bm = nil }, at end
-    return { lo = lo, hi = hi, count = nil, bm = sub(text, at, at + length - 1) }, at + length
+-- The set with the values that UNPACK_SET has read.
+local function set_of(lo, hi, bm)
+    if bm == '' then return { lo = lo, hi = hi, count = hi - lo + 1 } end
+    return { lo = lo, hi = hi, bm = bm }
 end
 
+-- Returns the set, and the position after it.
 local function unpack_set(text, at)
-    local lo, hi, length, next = struct.unpack('<I2I2I2', text, at)
-    return set_of(text, lo, hi, length, next)
+    local lo, hi, bm, after = struct.unpack(UNPACK_SET, text, at)
+    return set_of(lo, hi, bm), after
 end
 
 -- How many messages a set has. Most that are read are not asked for it.
@@ -155,6 +158,8 @@ local function size_of(set)
 end
 
 return {
+    PACK_SET = PACK_SET,
+    UNPACK_SET = UNPACK_SET,
     each = each,
     from_marks = from_marks,
     has = has,

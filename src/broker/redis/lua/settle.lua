@@ -2,6 +2,7 @@
 
 local on_queue = require('arguments').on_queue
 local SPAN_MS = require('common').SPAN_MS
+local push = require('common').push
 local text_of = require('common').text_of
 local deferring = require('defer')
 local key_for = require('keys')
@@ -30,6 +31,7 @@ local need_retry = require('queue').need_retry
 local read_entry = require('queue').read_entry
 local take = require('queue').take
 local remove_leased = require('removal').remove_leased
+local UNPACK_SET = require('sets').UNPACK_SET
 local each = require('sets').each
 local from_marks = require('sets').from_marks
 local has = require('sets').has
@@ -56,9 +58,11 @@ local function stale_outcome(q)
 end
 
 -- A group of tokens: those of one chunk, one lease and one attempt number.
+local GROUP = '<I8I8I4' .. UNPACK_SET
+
 local function read_group(text)
-    local c, number, attempt, lo, hi, length, at = struct.unpack('<I8I8I4I2I2I2', text)
-    return c, number, attempt, (set_of(text, lo, hi, length, at))
+    local c, number, attempt, lo, hi, bm = struct.unpack(GROUP, text)
+    return c, number, attempt, set_of(lo, hi, bm)
 end
 
 local function is_parked(q, c, chunk, index)
@@ -184,9 +188,9 @@ end
 local function load_groups(q, groups)
     advance(q)
 
-    local list = {}
-    for at = 1, #groups do list[at] = (struct.unpack('<I8', groups[at])) end
-    load_chunks(q, list)
+    local list
+    for at = 1, #groups do list = push(list, (struct.unpack('<I8', groups[at]))) end
+    if list then load_chunks(q, list) end
 end
 
 -- Returns a function that calls `handle` for each group of a request. Its response lists the outcomes, if `handle` returns any.
@@ -195,9 +199,10 @@ local function for_each_group(handle)
         q.used = q.now
         load_groups(q, request.groups)
 
-        local outcomes = {}
-        for at, group in ipairs(request.groups) do outcomes[at] = handle(q, group, request) end
-        return respond(q, true, outcomes[1] and outcomes)
+        -- Each outcome takes the place of its group.
+        local groups = request.groups
+        for at = 1, #groups do groups[at] = handle(q, groups[at], request) end
+        return respond(q, true, groups[1] and groups)
     end
 end
 
