@@ -28,12 +28,9 @@ for_every_backend!(
     a_restored_copy_without_the_secret_cannot_act_on_the_original,
     a_new_secret_waits_for_every_node_and_for_what_clients_have_cached,
 );
+for_every_backend!(a_replaced_secret_keeps_the_cached_push_keys);
 for_two_nodes!(a_node_that_joins_without_the_secret_locks_nobody_out);
-for_durable_backends!(
-    tokens_from_a_run_without_the_secret_get_their_hour,
-    a_replaced_secret_keeps_the_cached_push_keys,
-    a_lost_secret_causes_no_dead_letters
-);
+for_durable_backends!(tokens_from_a_run_without_the_secret_get_their_hour, a_lost_secret_causes_no_dead_letters);
 
 const FILE: &str = "signing-secret.key";
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
