@@ -353,7 +353,7 @@ pub fn lease_request(queue: &QueueRef, session: &Arc<Session>, max_messages: usi
         mode: LeaseMode::Polling,
         shared_window: None,
         max_per_line: None,
-        one_per_key: false,
+        run_length: None,
         max_per_key: None,
         key_windows: KeyWindows::Never,
         cooldown: Arc::default(),

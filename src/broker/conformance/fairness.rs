@@ -18,6 +18,7 @@ macro_rules! tests {
             one_pull_finds_a_free_key_behind_the_backlog_of_a_held_one,
             waiting_consumers_do_not_split_the_batch_of_one_key,
             a_lease_can_take_one_message_of_each_key,
+            a_lease_can_take_a_run_of_each_key,
         );
     };
 }
@@ -174,7 +175,7 @@ pub async fn a_lease_can_take_one_message_of_each_key(rigs: Rigs) {
 
     let sessions = [(); 2].map(|()| rig.session(&queue));
     let lease = async |session: usize, expected: &str| {
-        let demand = Demand { one_per_key: true, ..lease_request(&queue, &sessions[session], 100) };
+        let demand = Demand { run_length: Some(1), ..lease_request(&queue, &sessions[session], 100) };
         let mut leased = rig.broker.leased(demand).await.unwrap();
         leased.sort_by_key(text);
         assert_eq!(leased.iter().map(text).collect::<Vec<_>>().join(" "), expected);
@@ -193,4 +194,31 @@ pub async fn a_lease_can_take_one_message_of_each_key(rigs: Rigs) {
 
     rig.ack(&queue, &third).await;
     lease(0, "a4 c3 d2").await;
+}
+
+pub async fn a_lease_can_take_a_run_of_each_key(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(5))).await;
+    rig.publish_keyed(&[("a1", "a"), ("b1", "b"), ("a2", "a"), ("a3", "a"), ("a4", "a")]).await;
+    rig.publish_keyed(&[("a5", "a"), ("a6", "a"), ("b2", "b")]).await;
+
+    let sessions = [(); 2].map(|()| rig.session(&queue));
+    let lease = async |session: usize, max_per_key: Option<usize>, expected: &str| {
+        let demand = Demand { run_length: Some(3), max_per_key, ..lease_request(&queue, &sessions[session], 100) };
+        let mut leased = rig.broker.leased(demand).await.unwrap();
+        leased.sort_by_key(|leased| text(leased).as_bytes()[0]);
+        let found: Vec<_> = leased.iter().map(|leased| format!("{}/{}", text(leased), leased.delivery_attempt)).collect();
+        assert_eq!(found.join(" "), expected);
+        leased
+    };
+
+    // The second message fails, and the third was not sent.
+    let first = lease(0, None, "a1/1 a2/1 a3/1 b1/1 b2/1").await;
+    rig.ack(&queue, &first[..1]).await;
+    rig.modify(&queue, &first[1..2], 0).await;
+    rig.broker.release(&queue, &[first[2].token]).await.unwrap();
+    let second = lease(1, None, "a2/2 a3/1 a4/1").await;
+
+    rig.ack(&queue, &second).await;
+    lease(1, Some(1), "a5/1").await;
 }

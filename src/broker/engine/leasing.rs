@@ -38,8 +38,8 @@ pub(crate) struct Demand {
     pub shared_window: Option<u64>,
     /// Limits the messages that the call takes from those that wait for one ordering key.
     pub max_per_line: Option<usize>,
-    /// The call takes at most one message of each ordering key. It must not be combined with a shared window.
-    pub one_per_key: bool,
+    /// The call takes at most this many messages of each ordering key. It must not be combined with a shared window.
+    pub run_length: Option<usize>,
     /// Limits the messages of one ordering key that are outstanding or acknowledged early.
     pub max_per_key: Option<usize>,
     pub key_windows: KeyWindows,

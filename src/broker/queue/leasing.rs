@@ -243,7 +243,7 @@ impl Pick<'_> {
     }
 
     pub(super) fn per_key(&self) -> usize {
-        if self.budget.one_per_key { 1 } else { self.budget.fair_share.map_or(usize::MAX, |fair| fair.per_key) }
+        self.budget.run_length.or(self.budget.fair_share.map(|fair| fair.per_key)).unwrap_or(usize::MAX)
     }
 
     pub(super) fn wants(&self) -> bool {

@@ -85,6 +85,8 @@ pub(crate) struct Consumer {
     pub(super) recipient: Recipient,
     /// See [`Demand::shared_window`].
     pub shared_window: Option<u64>,
+    /// See [`Demand::run_length`]. It applies to an endpoint.
+    pub(super) run_length: usize,
     /// Has an effect only if the owner records its deliveries.
     pub grace: Arc<Cooldown>,
     /// The messages of the last lease that were not due.
@@ -124,6 +126,7 @@ impl Consumer {
             mode: LeaseMode::Polling,
             recipient: if matches!(profile.role, ConsumerRole::Forward) { Recipient::Destination } else { Recipient::Client },
             shared_window: None,
+            run_length: 1,
             grace: Arc::default(),
             deferred: 0,
             was_filled: false,
@@ -283,7 +286,7 @@ impl Consumer {
             mode: if self.mode == LeaseMode::Prefetching && may_defer() { LeaseMode::Streaming } else { self.mode },
             shared_window: self.shared_window,
             max_per_line: controls.delay.as_ref().and_then(|_| self.state.line_limit.get()),
-            one_per_key: self.is_ordered && self.recipient == Recipient::Endpoint,
+            run_length: (self.is_ordered && self.recipient == Recipient::Endpoint).then_some(self.run_length),
             max_per_key: controls.max_outstanding_per_key.filter(|_| role.delivers()),
             key_windows,
             cooldown: self.grace.clone(),

@@ -71,7 +71,7 @@ impl Delivery {
 }
 
 /// The hash of a stored message's ordering key; 0 without one.
-fn key_of(stored: &Bytes) -> u64 {
+pub(super) fn key_of(stored: &Bytes) -> u64 {
     EncodedMessage::scan_system(stored.clone()).map_or(0, |message| message.ordering_key_hash())
 }
 

@@ -7,6 +7,7 @@
 mod ack_group;
 mod concurrent;
 mod rotation;
+mod runs;
 mod serial;
 mod term;
 

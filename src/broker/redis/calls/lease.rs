@@ -52,7 +52,7 @@ record! {
         pub per_key: usize,
         pub unreserved: usize,
         pub max_per_line: Option<usize>,
-        pub one_per_key: bool,
+        pub run_length: Option<usize>,
         pub max_per_key: Option<usize>,
         pub has_key_windows: bool,
         pub in_grace: InGrace,

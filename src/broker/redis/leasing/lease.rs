@@ -162,7 +162,7 @@ impl Leasing {
             per_key: fair_share.as_ref().map_or(0, |share| share.per_key),
             unreserved: fair_share.as_ref().map_or(0, |share| share.unreserved),
             max_per_line: demand.max_per_line,
-            one_per_key: demand.one_per_key,
+            run_length: demand.run_length,
             max_per_key: demand.key_limit(),
             has_key_windows: demand.key_windows != KeyWindows::Never,
             in_grace: InGrace(queue.in_grace(demand)),

@@ -36,7 +36,10 @@ local function lease_for(q, demand, takers, work)
     pick.parked = work.parked
     pick.unreserved = demand.unreserved
     pick.max_per_line = demand.max_per_line
-    if demand.one_per_key then pick.per_key, pick.max_per_line = 1, 1 end
+    if demand.run_length then
+        pick.per_key = min(demand.run_length, pick.max_per_key)
+        pick.max_per_line = min(demand.run_length, demand.max_per_line or INFINITE)
+    end
     pick.in_grace = demand.in_grace and read_in_grace(demand.in_grace)
     flush_lists(q)
 
@@ -83,7 +86,7 @@ functions.landline_lease = on_queue({
         'per_key:number',
         'unreserved:number',
         'max_per_line:number',
-        'one_per_key:boolean',
+        'run_length:number',
         'max_per_key:number',
         'has_key_windows:boolean',
         'in_grace:optional',

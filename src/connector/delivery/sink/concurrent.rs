@@ -21,6 +21,7 @@ use super::{
     Limits, Next, Source,
     ack_group::AckGroup,
     rotation::Turn,
+    runs::{self, RunLength},
     term::{Extension, Term},
     write_verdicts,
 };
@@ -93,10 +94,11 @@ impl InFlight {
 }
 
 /// What the driver and its delivery tasks share.
-struct Shared<S> {
+pub(super) struct Shared<S> {
     sink: S,
-    state: Arc<SubscriptionState>,
-    stop: CancellationToken,
+    pub state: Arc<SubscriptionState>,
+    pub stop: CancellationToken,
+    pub run_length: RunLength,
     delivering: AtomicUsize,
     delivered: Notify,
     acks: AckGroup,
@@ -133,6 +135,7 @@ impl Delivery {
             sink: open(&source.state),
             state: source.state.clone(),
             stop: source.stop.clone(),
+            run_length: RunLength::default(),
             delivering: AtomicUsize::new(0),
             delivered: Notify::new(),
             acks: AckGroup::default(),
@@ -239,6 +242,17 @@ impl<S: Sink> Driver<S> {
         }
     }
 
+    /// `None` if the messages of a key are not delivered in runs.
+    fn run_length(&self, wanted: &Wanted) -> Option<usize> {
+        let entry = &*self.source.entry;
+        // These count single messages.
+        let is_limited = entry.controls.max_outstanding.is_some() || S::interval(entry).is_some();
+        // Unsent messages must not take the place of other keys' deliveries.
+        let room = (wanted.max_inflight as usize / self.window).max(1);
+        (entry.subscription.enable_message_ordering && wanted.messages == 1 && !is_limited)
+            .then(|| self.shared.run_length.get().min(room))
+    }
+
     /// Starts up to `capacity` deliveries. Returns whether to continue at once.
     async fn start(&mut self, capacity: usize, wanted: Wanted, mut turn: Turn) -> Result<bool, ConnectorError> {
         let entry = &*self.source.entry;
@@ -250,6 +264,8 @@ impl<S: Sink> Driver<S> {
         // Not `Prefetching`: another node takes over from a frozen one within seconds, and must find the messages.
         consumer.mode = LeaseMode::Streaming;
         consumer.recipient = Recipient::Endpoint;
+        let run_length = self.run_length(&wanted);
+        consumer.run_length = run_length.unwrap_or(1);
         let lease = consumer.lease(&self.source.delivery, entry, Wanted { messages, deadline_ms, ..wanted });
         let found = turn.await_broker(lease).await;
         self.has_backlog = matches!(found, Ok(Found::Messages(_))) && consumer.was_filled;
@@ -267,11 +283,16 @@ impl<S: Sink> Driver<S> {
 
         match found {
             Ok(Found::Messages(mut batch)) => {
-                let starts = (0..batch.messages.len()).step_by(wanted.messages);
-                let deliveries: Vec<_> = starts.rev().map(|start| batch.split_off(start)).collect();
-                drop(batch);
+                let deliveries = if run_length.is_some() {
+                    runs::split(batch)
+                } else {
+                    let starts = (0..batch.messages.len()).step_by(wanted.messages);
+                    let deliveries: Vec<_> = starts.rev().map(|start| batch.split_off(start)).collect();
+                    drop(batch);
+                    deliveries
+                };
                 self.shared.acks.expect(deliveries.len());
-                self.spawn_in_turns(deliveries, holder.as_ref()).await;
+                self.spawn_in_turns(deliveries, holder.as_ref(), run_length.is_some()).await;
                 self.reap(holder);
             }
             Ok(Found::Nothing) => return Ok(false),
@@ -283,20 +304,20 @@ impl<S: Sink> Driver<S> {
     }
 
     /// Begins with the last delivery.
-    async fn spawn_in_turns(&mut self, mut deliveries: Vec<LeaseBatch>, consumer: Option<&Arc<Consumer>>) {
+    async fn spawn_in_turns(&mut self, mut deliveries: Vec<LeaseBatch>, consumer: Option<&Arc<Consumer>>, are_runs: bool) {
         let delivery = self.source.delivery.clone();
         while !deliveries.is_empty() {
             let count = deliveries.len().min(STARTS_PER_TURN);
             let _turn = delivery.starts.0.acquire_many(count as u32).await;
             for batch in deliveries.drain(deliveries.len() - count..).rev() {
-                self.spawn(batch, consumer.cloned());
+                self.spawn(batch, consumer.cloned(), are_runs);
             }
             tokio::task::yield_now().await;
             self.reap_ended();
         }
     }
 
-    fn spawn(&mut self, mut batch: LeaseBatch, consumer: Option<Arc<Consumer>>) {
+    fn spawn(&mut self, mut batch: LeaseBatch, consumer: Option<Arc<Consumer>>, is_run: bool) {
         let shared = self.shared.clone();
         let entry = self.source.entry.clone();
         shared.delivering.fetch_add(1, SeqCst);
@@ -309,7 +330,12 @@ impl<S: Sink> Driver<S> {
         let can_ack_later = consumer.is_none() && max_inflight > MAX_UNWRITTEN as u64;
 
         let delivery = async move {
-            let verdicts = shared.deliver(&entry, &mut batch).await;
+            // Boxed, because it would enlarge the task of every delivery.
+            let verdicts = if is_run {
+                Box::pin(shared.deliver_run(&entry, &mut batch)).await
+            } else {
+                shared.deliver(&entry, &mut batch).await
+            };
             shared.delivering.fetch_sub(1, SeqCst);
             shared.delivered.notify_one();
 
@@ -326,7 +352,7 @@ impl<S: Sink> Driver<S> {
 }
 
 impl<S: Sink> Shared<S> {
-    async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch) -> Vec<Verdict> {
+    pub(super) async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch) -> Vec<Verdict> {
         let term = Arc::new(Term::of(&self.state, batch));
         // After a change, the delivery could go to the previous destination.
         if entry.is_retired() || term.has_ended() {
