@@ -197,7 +197,7 @@ pub struct Budget<'a> {
     pub run_length: Option<usize>,
     pub max_per_key: usize,
     pub key_windows: KeyWindows,
-    pub grace: &'a Cooldown,
+    pub cooldown: &'a Cooldown,
     /// The lowest number that the lease may get.
     pub min_lease: u64,
 }
@@ -219,7 +219,7 @@ impl<'a> Budget<'a> {
             run_length: request.run_length,
             max_per_key: request.key_limit().unwrap_or(usize::MAX),
             key_windows: request.key_windows,
-            grace: &request.cooldown,
+            cooldown: &request.cooldown,
             min_lease: 0,
         }
     }
@@ -344,7 +344,7 @@ impl Queue {
         if self.config.retry.is_some() && config.retry.is_none() {
             self.end_backoffs(u64::MAX, fx);
         }
-        // This is how release 0.4.0 records that a delay has changed.
+        // In a log or journal from release 0.4.0, this is the only record that a delay has changed.
         if config.retention_ms != self.config.retention_ms {
             self.wake_deferred(fx);
         }

@@ -8,8 +8,7 @@ use std::collections::BTreeSet;
 use super::Queue;
 use crate::broker::LeaseToken;
 
-/// Takes the place of a lease in the `settled` lists of records and checkpoints. Releases up to 0.6.0 ignore such an entry, because
-/// it matches no token.
+/// Takes the place of a lease in the `settled` lists of records and checkpoints. It matches no token.
 pub(super) const POSTPONED: u64 = u64::MAX;
 
 /// The sequences whose removal is postponed.

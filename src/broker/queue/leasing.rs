@@ -118,9 +118,9 @@ impl Queue {
         }
     }
 
-    /// Whether the session leaves this redelivery to others for now. The first question starts its grace period.
+    /// Whether the session leaves this redelivery to others for now. The first question starts its cooldown.
     pub(super) fn is_deferred(&self, sequence: u64, pick: &mut Pick) -> bool {
-        let deferred = self.retry(sequence).is_some_and(|retry| pick.budget.grace.defers(retry.failures + 1, sequence));
+        let deferred = self.retry(sequence).is_some_and(|retry| pick.budget.cooldown.defers(retry.failures + 1, sequence));
         pick.deferred |= deferred;
         deferred
     }

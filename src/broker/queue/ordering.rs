@@ -404,7 +404,7 @@ impl Queue {
             let list = if owner == NOBODY { Some(&mut self.keys.free) } else { self.keys.owned.get_mut(&owner) };
             let Some(key) = list.and_then(VecDeque::pop_front) else { break };
             let Some(state) = self.keys.keys.get(&key).filter(|s| s.offered_to == Some(owner)) else { continue };
-            // Counting starts the grace periods of all messages that were nacked together.
+            // Counting starts the cooldowns of all messages that were nacked together.
             if state.line.iter().take_while(|sequence| self.is_deferred(**sequence, pick)).count() > 0 {
                 deferred.push(key);
                 continue;

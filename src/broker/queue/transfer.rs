@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use super::{Effects, Queue};
 use crate::broker::ClientTag;
 
-/// A transfer is stored as a lease with this number and without messages, which releases up to 0.6.0 replay without effect. Its
-/// session receives the messages, and its deadline is the session that had them.
+/// A transfer is stored as a lease with this number and without messages. Its session receives the messages, and its deadline is
+/// the session that had them.
 pub const TRANSFER: u64 = 0;
 
 impl Queue {

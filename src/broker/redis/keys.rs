@@ -17,7 +17,7 @@
 //! | `Q:rd`, `Q:dl`, `Q:dd` | list, zset, zset | ready for redelivery; waiting for their backoff; dead letters |
 //! | `Q:ky`, `Q:kl:key`, `Q:kf`, `Q:kw:session`, `Q:kb` | | ordering keys: owner, line, free and owned keys, blocked keys |
 //! | `Q:gm`, `Q:mk` | hash | messages of chunks in the index that no seek brings back; that count as acknowledged since the last seek |
-//! | `Q:pn`, `Q:sb` | zset, hash | who holds the index for a seek or a snapshot; publishes under way while a snapshot was taken |
+//! | `Q:pn`, `Q:sb` | zset, hash | who pins the index for a seek or a snapshot; publishes under way while a snapshot was taken |
 //! | `Q:sc` | list | IDs of the payloads that a seek has copied, until it takes effect |
 //! | `Q:sd`, `Q:so` | hash, zset | exactly-once: which lease acknowledged a redelivered message |
 //! | `Q:wt` | zset | nodes with sessions that wait |

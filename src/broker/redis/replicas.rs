@@ -3,7 +3,7 @@
 //! A failover may promote any eligible replica, including one that is behind the others, so all of them must have the write. Two
 //! rules decide who is awaited:
 //!
-//! - A replica of the primary is awaited until it has been disconnected or stalled for a grace period.
+//! - A replica of the primary is awaited until it has been disconnected or stalled for some seconds.
 //! - The number of awaited replicas falls only when a majority of the Sentinels, or of the Cluster's primaries, confirms that no
 //!   more than that can be promoted. This rule counts instead of naming, because they may know a replica by another address than
 //!   its primary does.
@@ -20,11 +20,11 @@ use std::{
 };
 
 /// How long a disconnected or stalled replica is awaited. If it was promoted, the other replicas follow it within this time.
-const GRACE: Duration = Duration::from_secs(10);
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a client that has never acknowledged anything. It is a backup tool, or is still loading its initial copy.
 const FIRST_ACK: Duration = Duration::from_millis(1500);
 /// How long a stalled replica with priority 0 is awaited. One that keeps up always is, because its priority can be raised.
-const STANDBY_GRACE: Duration = Duration::from_secs(1);
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a missing replica that can be promoted is awaited while another one is in sync. Afterwards its lower offset ranks it
 /// behind that one. Sentinel takes up to 20 seconds to turn a former primary into a replica.
 const OUTRANKED_AFTER: Duration = Duration::from_secs(30);
@@ -131,7 +131,7 @@ struct Member {
     has_acked: bool,
     /// An offset of the primary that it has yet to reach, and since when.
     behind: Option<(u64, Instant)>,
-    /// It is disconnected, or has been behind for [`STANDBY_GRACE`].
+    /// It is disconnected, or has been behind for [`STANDBY_TIMEOUT`].
     is_late: bool,
     /// Sentinel confirmed priority 0 while it was late.
     is_excused: bool,
@@ -242,10 +242,10 @@ impl Quorum {
                 None => {}
             }
             member.online = online.contains_key(id);
-            let grace = if member.has_acked { GRACE } else { FIRST_ACK };
+            let timeout = if member.has_acked { REPLICA_TIMEOUT } else { FIRST_ACK };
             let behind_for = member.behind.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since));
-            member.is_late = !member.online || behind_for >= STANDBY_GRACE;
-            member.awaited = !member.is_excused && behind_for < grace;
+            member.is_late = !member.online || behind_for >= STANDBY_TIMEOUT;
+            member.awaited = !member.is_excused && behind_for < timeout;
             member.awaited || member.online
         });
         self.seen_standalone = (online.is_empty() && !seen.syncing).then_some(now);
@@ -276,7 +276,7 @@ impl Quorum {
             let next = (id.0.clone(), id.1 + 1);
             let has_moved_up = !online.contains_key(&next) && self.members.get(&next).is_some_and(|member| member.online);
             if has_moved_up && let Some(member) = self.members.remove(&next) {
-                // The dead connection keeps the rest of its grace period.
+                // The dead connection keeps the rest of its timeout.
                 let dead = self.members.insert(id.clone(), member);
                 self.members.extend(dead.map(|dead| (next, Member { online: false, ..dead })));
                 was_replaced = true;
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn without_sentinel_a_disconnected_or_frozen_replica_counts_for_the_grace_period() {
+    fn without_sentinel_a_disconnected_or_frozen_replica_counts_until_its_timeout() {
         assert_eq!(required([(0, "", Some(0)), (0, "+", Some(0)), (0, "+++", Some(0))]), [0, 1, 3]);
         for lost in ["+-", "+z"] {
             let states = [(0, "++"), (60, lost), (69, lost), (70, lost), (71, "++")];
@@ -456,7 +456,7 @@ mod tests {
                 quorum.observe(&seen(100, "+"), start);
                 quorum.update(&standby, start);
                 quorum.observe(&seen(101, late), start);
-                let now = start + STANDBY_GRACE;
+                let now = start + STANDBY_TIMEOUT;
                 assert!(quorum.observe(&seen(101, late), now));
                 assert_eq!(quorum.required(), 1);
                 quorum.update(candidates, now);

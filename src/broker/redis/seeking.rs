@@ -3,8 +3,8 @@
 //! A seek within the queue's own index usually runs in Lua. One that has to examine many entries, or that needs a snapshot or the
 //! topic's log, runs by a [`plan`].
 
-mod hold;
 mod pages;
+mod pin;
 mod plan;
 mod planner;
 mod snapshot;

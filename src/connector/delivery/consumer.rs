@@ -72,7 +72,7 @@ enum Wait {
     },
     /// Room in the response tier for a push that starts in another tier.
     Room,
-    /// The end of a grace period.
+    /// The end of a cooldown.
     Until(Instant),
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct Consumer {
     /// See [`Demand::run_length`]. It applies to an endpoint.
     pub(super) run_length: usize,
     /// Has an effect only if the owner records its deliveries.
-    pub grace: Arc<Cooldown>,
+    pub cooldown: Arc<Cooldown>,
     /// The messages of the last lease that were not due.
     pub(super) deferred: usize,
     /// The last lease was for several messages, and got all that the memory allowed.
@@ -127,7 +127,7 @@ impl Consumer {
             recipient: if matches!(profile.role, ConsumerRole::Forward) { Recipient::Destination } else { Recipient::Client },
             shared_window: None,
             run_length: 1,
-            grace: Arc::default(),
+            cooldown: Arc::default(),
             deferred: 0,
             was_filled: false,
             message_cost: 0,
@@ -208,7 +208,7 @@ impl Consumer {
             leased,
             deliverable: batch.messages.len(),
             has_redeliveries: batch.messages.iter().any(|leased| leased.token.attempt > 1),
-            is_withheld: self.grace.take_deferred(),
+            is_withheld: self.cooldown.take_deferred(),
             shortfall,
         };
         let outcome = round.outcome(self.was_caught_up);
@@ -222,7 +222,7 @@ impl Consumer {
         match outcome {
             Outcome::Deliver { .. } => Ok(Found::Messages(batch)),
             Outcome::LeaseAgain => Ok(Found::Screened),
-            Outcome::WaitForMessages { .. } | Outcome::WaitForGrace => Ok(Found::Nothing),
+            Outcome::WaitForMessages { .. } | Outcome::WaitForCooldown => Ok(Found::Nothing),
             Outcome::WaitForMemory { .. } => {
                 batch.decide([]).write().await;
                 Ok(Found::Nothing)
@@ -250,11 +250,11 @@ impl Consumer {
                 self.pass_turn();
                 return;
             }
-            Outcome::WaitForGrace => {
+            Outcome::WaitForCooldown => {
                 self.wait = Wait::Until(Instant::now() + cooldown::RETRY_INTERVAL);
                 self.pass_turn();
             }
-            Outcome::Deliver { ends_grace: true } | Outcome::WaitForMessages { ends_grace: true } => self.grace.reset(),
+            Outcome::Deliver { ends_cooldown: true } | Outcome::WaitForMessages { ends_cooldown: true } => self.cooldown.reset(),
             Outcome::Deliver { .. } | Outcome::WaitForMessages { .. } | Outcome::LeaseAgain => {}
         }
         self.probes = PROBES;
@@ -289,7 +289,7 @@ impl Consumer {
             run_length: (self.is_ordered && self.recipient == Recipient::Endpoint).then_some(self.run_length),
             max_per_key: controls.max_outstanding_per_key.filter(|_| role.delivers()),
             key_windows,
-            cooldown: self.grace.clone(),
+            cooldown: self.cooldown.clone(),
         }
     }
 
@@ -380,7 +380,7 @@ impl Consumer {
             }
         }
 
-        if let Some(withheld) = self.grace.withhold(&batch.messages, entry.subscription.enable_message_ordering) {
+        if let Some(withheld) = self.cooldown.withhold(&batch.messages, entry.subscription.enable_message_ordering) {
             self.state.broker.rest(&self.state.queue, &self.session);
             batch
                 .decide(withheld.into_iter().map(|withheld| if withheld { Verdict::Release } else { Verdict::Keep }))

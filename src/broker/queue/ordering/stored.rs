@@ -89,8 +89,7 @@ impl<'de> Visitor<'de> for ByHash<Keys> {
 }
 
 impl Keys {
-    /// The deferred keys, ascending. Those that have woken are stored as blocked until a past time instead, because release 0.4.0
-    /// ends backoffs before it reads this list.
+    /// The deferred keys, ascending. Those that have woken are stored as blocked until a past time instead.
     pub fn store_deferred(&self) -> Vec<u64> {
         let mut keys: Vec<u64> = self.deferred.iter().copied().chain(self.sleeping.waiting_keys()).collect();
         keys.sort_unstable();

@@ -55,14 +55,14 @@ record! {
         pub run_length: Option<usize>,
         pub max_per_key: Option<usize>,
         pub has_key_windows: bool,
-        pub in_grace: InGrace,
+        pub in_cooldown: InCooldown,
     }
 }
 
 /// The attempt and sequence of each redelivery that a session must leave to others.
-pub struct InGrace(pub Vec<(u32, u64)>);
+pub struct InCooldown(pub Vec<(u32, u64)>);
 
-impl Argument for InGrace {
+impl Argument for InCooldown {
     fn write(&self, command: &mut Cmd) {
         let mut packed = Vec::new();
         for (attempt, sequence) in &self.0 {
@@ -83,7 +83,7 @@ pub struct Share {
     /// The queue has nothing more to deliver, and the node is registered as waiting.
     pub is_drained: bool,
     pub is_exactly_once: bool,
-    /// Messages were left to other sessions because of their grace period.
+    /// Messages were left to other sessions because of their cooldown.
     pub has_skipped: bool,
     /// An estimate of the messages' size.
     pub bytes: u64,

@@ -77,9 +77,9 @@ response! {
 }
 
 call! {
-    /// Reads a queue's state, and holds its index until a [`ReleaseIndex`] or a [`SwitchIndex`]. Returns `None` while another seek
-    /// holds it, or has left payloads to remove.
-    pub struct HoldIndex<'a> {
+    /// Reads a queue's state, and pins its index until a [`ReleaseIndex`] or a [`SwitchIndex`]. Returns `None` while another seek
+    /// pins it, or has left payloads to remove.
+    pub struct PinIndex<'a> {
         /// The name of a seek begins with `s`.
         pub holder: &'a str,
         pub snapshot: Option<&'a str>,
@@ -88,7 +88,7 @@ call! {
         /// Another seek of this age is replaced.
         pub max_age_ms: u64,
     }
-    function: "landline_hold_index",
+    function: "landline_pin_index",
     response: Updated<Option<HeldIndex>>,
     on_lost_response: Retry,
     replicas: NotAwaited,
@@ -109,18 +109,18 @@ response! {
 }
 
 call! {
-    /// Extends a hold and its plan, unless it has ended.
-    pub struct RenewHold<'a> {
+    /// Extends a pin and its plan, unless it has ended.
+    pub struct RenewPin<'a> {
         pub holder: &'a str,
     }
-    function: "landline_renew_hold",
+    function: "landline_renew_pin",
     response: (),
     on_lost_response: Fail,
     replicas: NotAwaited,
 }
 
 call! {
-    /// Returns whether the hold has lasted until now, and the queue still has this barrier.
+    /// Returns whether the pin has lasted until now, and the queue still has this barrier.
     pub struct ReleaseIndex<'a> {
         pub holder: &'a str,
         pub barrier: u64,
@@ -152,7 +152,7 @@ record! {
 }
 
 call! {
-    /// Appends to a plan, or fails with `Stale` if its hold has ended. A seek can free memory, so this works on a full Redis.
+    /// Appends to a plan, or fails with `Stale` if its pin has ended. A seek can free memory, so this works on a full Redis.
     /// The copies that the steps import must be stored in the same transaction.
     pub struct PushPlan<'a> {
         pub plan: &'a str,
@@ -231,7 +231,7 @@ call! {
 }
 
 call! {
-    /// Ends a hold if it exists, and removes some of the data that the queue no longer needs.
+    /// Ends a pin if it exists, and removes some of the data that the queue no longer needs.
     pub struct TidyQueue<'a> {
         pub holder: &'a str,
     }

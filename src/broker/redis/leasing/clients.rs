@@ -40,7 +40,7 @@ impl Leasing {
             if queue.is_held_by(to, held.chunk, held.lease) {
                 continue;
             }
-            queue.hold(to, held.chunk, held.lease, &held.set, &held.sizes(), 0);
+            queue.record_lease(to, held.chunk, held.lease, &held.set, &held.sizes(), 0);
             groups.push(Group { chunk: held.chunk, lease: held.lease, attempt: 1, set: held.set });
         }
 

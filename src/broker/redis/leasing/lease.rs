@@ -10,7 +10,7 @@ use crate::broker::{
     common::batcher::{Entry, Turn},
     engine::room::{Fetched, Room},
     redis::{
-        calls::{self, CallError, InGrace, SessionDemand, Share},
+        calls::{self, CallError, InCooldown, SessionDemand, Share},
         queues::{
             delivery::{LeaseResponse, QueuedLease, UnconfirmedLeases},
             handoff::Claim,
@@ -165,7 +165,7 @@ impl Leasing {
             run_length: demand.run_length,
             max_per_key: demand.key_limit(),
             has_key_windows: demand.key_windows != KeyWindows::Never,
-            in_grace: InGrace(queue.in_grace(demand)),
+            in_cooldown: InCooldown(queue.in_cooldown(demand)),
         }
     }
 

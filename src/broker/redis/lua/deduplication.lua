@@ -15,7 +15,7 @@ local sub = string.sub
 local KEY_SIZE, RECORD = 16, '<I8I8'
 -- Keys that one call removes beyond those it adds: about 2 ms of server time.
 local REMOVED_PER_CALL = 2000
--- Nodes remove expired keys in steps. Redis itself does so this much later, in case no node of this revision is left.
+-- Nodes remove expired keys in steps. Redis itself does so this much later, in case no node is left.
 local BACKSTOP_MS = 3600000
 
 -- Up to 1,000 keys of a string.

@@ -2,7 +2,6 @@
 
 local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
-local running_plan = require('holds').running_plan
 local key_for = require('keys')
 local add_mask = require('masks').add_mask
 local gone_of = require('masks').gone_of
@@ -14,6 +13,7 @@ local get_key = require('ordering').get_key
 local keys_settled = require('ordering').keys_settled
 local leave_line = require('ordering').leave_line
 local standings = require('peek').standings
+local running_plan = require('pins').running_plan
 local PLACE = require('queue').PLACE
 local drop = require('queue').drop
 local end_leases = require('queue').end_leases

@@ -52,7 +52,7 @@ return {
     holders = suffixed(':pn'),
     seek_copies = suffixed(':sc'),
     late_publishes = suffixed(':sb'),
-    -- Only revisions up to 5 write this.
+    -- Only a store of revision 5 or earlier can have this.
     last_puts = suffixed(':w'),
     unfinished_puts = suffixed(':dp'),
     line = by_id(':kl:'),

@@ -1,6 +1,7 @@
 -- The lease function. Its request and response are `Lease` and `Share` in calls/lease.rs.
 
 local on_queue = require('arguments').on_queue
+local INFINITE = require('common').INFINITE
 local handoff = require('handoff')
 local available = require('notify').available
 local register_waiting = require('notify').register_waiting
@@ -21,7 +22,7 @@ local min = math.min
 local functions = {}
 
 -- Returns the attempts by sequence.
-local function read_in_grace(text)
+local function read_in_cooldown(text)
     local attempts = {}
     for at = 1, #text, 12 do
         local attempt, sequence = struct.unpack('<I4I8', text, at)
@@ -40,7 +41,7 @@ local function lease_for(q, demand, takers, work)
         pick.per_key = min(demand.run_length, pick.max_per_key)
         pick.max_per_line = min(demand.run_length, demand.max_per_line or INFINITE)
     end
-    pick.in_grace = demand.in_grace and read_in_grace(demand.in_grace)
+    pick.in_cooldown = demand.in_cooldown and read_in_cooldown(demand.in_cooldown)
     flush_lists(q)
 
     -- With ordering, `lease_all` shares out keys instead of messages.
@@ -89,7 +90,7 @@ functions.landline_lease = on_queue({
         'run_length:number',
         'max_per_key:number',
         'has_key_windows:boolean',
-        'in_grace:optional',
+        'in_cooldown:optional',
     },
 }, function(q, request)
     if request.record_version > 0 and request.record_version < q.version then return redis.error_reply('LLSTALE record') end

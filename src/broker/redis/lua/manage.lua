@@ -10,13 +10,13 @@ local text_of = require('common').text_of
 local unsupported = require('common').unsupported
 local deduplication = require('deduplication')
 local deferring = require('defer')
-local end_hold = require('holds').end_hold
-local remove_unindexed = require('holds').remove_unindexed
 local key_for = require('keys')
 local respond = require('notify').respond
 local tell = require('notify').tell
 local payloads = require('payloads')
 local permits = require('permits')
+local end_pin = require('pins').end_pin
+local remove_unindexed = require('pins').remove_unindexed
 local fresh_queue = require('queue').fresh_queue
 local open_at = require('queue').open_at
 local write_config = require('queue').write_config
@@ -241,7 +241,7 @@ functions.landline_enable_sharing = on_key({ 'format:optional' }, function(key, 
 end)
 
 functions.landline_purge = on_key({}, function(queue)
-    for _, holder in ipairs(redis.call('ZRANGE', key_for.holders(queue), '0', '-1')) do end_hold(queue, holder) end
+    for _, holder in ipairs(redis.call('ZRANGE', key_for.holders(queue), '0', '-1')) do end_pin(queue, holder) end
 
     local rows = redis.call('XRANGE', key_for.index(queue), '-', '+', 'COUNT', '500')
     payloads.remove_rows(payloads.of_queue(queue), key_for.index(queue), rows)

@@ -7,13 +7,13 @@
 --   :k      new sequences by old sequence         :a  acks of entries that are not in `:k`
 
 local text_of = require('common').text_of
-local HOLD_MS = require('holds').HOLD_MS
-local renew_plan = require('holds').renew_plan
-local running_plan = require('holds').running_plan
 local key_for = require('keys')
 local read_mask = require('masks').read_mask
 local unmasked = require('masks').unmasked
 local payloads = require('payloads')
+local PIN_MS = require('pins').PIN_MS
+local renew_plan = require('pins').renew_plan
+local running_plan = require('pins').running_plan
 local ENTRY = require('queue').ENTRY
 local drop = require('queue').drop
 local read_entry = require('queue').read_entry
@@ -122,7 +122,7 @@ local function acknowledge_in_plan(q, c, set)
 
     local acks = key_for.plan_acks(plan)
     redis.call('HSET', acks, text_of(c), pack_set(union(get_set(acks, c), set)))
-    redis.call('PEXPIRE', acks, text_of(HOLD_MS))
+    redis.call('PEXPIRE', acks, text_of(PIN_MS))
 end
 
 return {

@@ -45,7 +45,7 @@ local function entry_of(text)
     return { payload = sub(text, 1, 8), flags = byte(text, FLAGS_AT) or 0 }
 end
 
--- An entry as an item of a seek's lists. Earlier revisions read those of private payloads.
+-- An entry as an item of a seek's lists. That of a private payload is its ID alone.
 local function to_item(e)
     return is_shared(e) and e.payload .. 's' or e.payload
 end

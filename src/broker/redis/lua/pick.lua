@@ -74,14 +74,14 @@ local function new_pick(q, demand)
         max_per_key = max_per_key, has_key_windows = demand.has_key_windows }
 end
 
--- Whether the session must leave this redelivery to others. `in_grace` has attempts by sequence; see broker/grace.rs.
-local function is_in_grace(q, pick, seq)
-    local retry = pick.in_grace and pick.in_grace[seq] and live_retry(q, seq)
-    return retry and retry.failures + 1 == pick.in_grace[seq]
+-- Whether the session must leave this redelivery to others. `in_cooldown` has attempts by sequence; see common/cooldown.rs.
+local function is_in_cooldown(q, pick, seq)
+    local retry = pick.in_cooldown and pick.in_cooldown[seq] and live_retry(q, seq)
+    return retry and retry.failures + 1 == pick.in_cooldown[seq]
 end
 
-local function is_line_in_grace(q, pick, k)
-    return pick.in_grace and is_in_grace(q, pick, (first_in_line(q, k)))
+local function is_line_in_cooldown(q, pick, k)
+    return pick.in_cooldown and is_in_cooldown(q, pick, (first_in_line(q, k)))
 end
 
 -- Notes a member of one of the queue's lists that the session does not take.
@@ -216,7 +216,7 @@ local function lease_keys(q, pick, owner, total)
         used, at = used + 1, at + 1
 
         local key = q.keys[k].offered == owner and get_key(q, k)
-        if key and is_line_in_grace(q, pick, k) then
+        if key and is_line_in_cooldown(q, pick, k) then
             skip(pick, name, k)
         elseif key and pick.max_per_line and key.served_to == pick then
             served[#served + 1] = k
@@ -262,7 +262,7 @@ local function lease_ready(q, pick, share)
             local c, seq = chunks[at], sequences[at]
             local retry = live_retry(q, seq)
             local chunk = retry and retry.place == 'R' and get_chunk(q, c)
-            if chunk and is_in_grace(q, pick, seq) then
+            if chunk and is_in_cooldown(q, pick, seq) then
                 skip(pick, key_for.ready(q.key), place)
             elseif chunk then
                 chunk.touched = true

@@ -2,7 +2,7 @@
 -- The node reads the queue, and writes the missing payloads and a plan. Short calls then build a new index from the plan,
 -- followed by the entries published since. The last call replaces the index in use, and the seek takes effect there.
 --
--- Meanwhile the seek holds the index (holds.lua), so that the new one names no payload that has been removed.
+-- Meanwhile the seek pins the index (pins.lua), so that the new one names no payload that has been removed.
 
 local complete = require('append').complete
 local read_part = require('append').read_part
@@ -12,14 +12,6 @@ local INFINITE = require('common').INFINITE
 local bulk = require('common').bulk
 local on_error = require('common').on_error
 local text_of = require('common').text_of
-local HOLD_MS = require('holds').HOLD_MS
-local add_hold = require('holds').add_hold
-local end_hold = require('holds').end_hold
-local is_seek = require('holds').is_seek
-local remove_unindexed = require('holds').remove_unindexed
-local renew_hold = require('holds').renew_hold
-local running_plan = require('holds').running_plan
-local supersede_seeks = require('holds').supersede_seeks
 local key_for = require('keys')
 local read_mask = require('masks').read_mask
 local unmasked = require('masks').unmasked
@@ -29,6 +21,14 @@ local write_plan = require('new_index').write_plan
 local respond = require('notify').respond
 local write_back = require('notify').write_back
 local payloads = require('payloads')
+local PIN_MS = require('pins').PIN_MS
+local add_pin = require('pins').add_pin
+local end_pin = require('pins').end_pin
+local is_seek = require('pins').is_seek
+local remove_unindexed = require('pins').remove_unindexed
+local renew_pin = require('pins').renew_pin
+local running_plan = require('pins').running_plan
+local supersede_seeks = require('pins').supersede_seeks
 local read_entry = require('queue').read_entry
 local drop_deliveries = require('seek').drop_deliveries
 local unpack_set = require('sets').unpack_set
@@ -48,7 +48,7 @@ local MOVES_PER_CALL = 300
 -- Longer than any publish that gets its IDs before a snapshot and reaches the queue after it; see `note_late`.
 local LATE_MS = 3600000
 
--- Returns whether a seek can hold the index now. Seeks share one list of copies, so that must be empty first.
+-- Returns whether a seek can pin the index now. Seeks share one list of copies, so that must be empty first.
 local function make_way(q, holder, max_age_ms)
     if redis.call('ZSCORE', key_for.holders(q.key), holder) then return true end
     if not supersede_seeks(q, holder, max_age_ms) then return false end
@@ -58,7 +58,7 @@ local function make_way(q, holder, max_age_ms)
     return not remove_unindexed(q.key)
 end
 
-functions.landline_hold_index = on_queue({
+functions.landline_pin_index = on_queue({
     'holder',
     'snapshot:optional',
     'boundary:number',
@@ -69,7 +69,7 @@ functions.landline_hold_index = on_queue({
 
     redis.call('ZREMRANGEBYSCORE', key_for.holders(q.key), '0', '0')
     if is_seek(request.holder) and not make_way(q, request.holder, request.max_age_ms) then return respond(q, false) end
-    add_hold(q, request.holder, is_seek(request.holder) and INFINITE or q.next_seq)
+    add_pin(q, request.holder, is_seek(request.holder) and INFINITE or q.next_seq)
 
     if request.boundary then
         redis.call('HSET', key_for.late_publishes(q.key), request.snapshot, struct.pack('<I8', request.boundary))
@@ -84,12 +84,12 @@ functions.landline_hold_index = on_queue({
     return respond(q, false, q.next_seq, first_untouched, q.barrier, q.retain, q.retention, late)
 end)
 
-functions.landline_renew_hold = on_queue({ 'holder' }, function(q, request)
-    renew_hold(q, request.holder)
+functions.landline_renew_pin = on_queue({ 'holder' }, function(q, request)
+    renew_pin(q, request.holder)
 end)
 
 functions.landline_release_index = on_queue({ 'holder', 'barrier:number' }, function(q, request)
-    local lasted = end_hold(q.key, request.holder)
+    local lasted = end_pin(q.key, request.holder)
     q.due = q.now
     advance(q)
     return respond(q, false, lasted and q.barrier == request.barrier)
@@ -97,7 +97,7 @@ end)
 
 -- Ends a seek that has lost part of its plan or copies in a failover. The index in use stays as it is.
 local function abandon_plan(q, name)
-    end_hold(q.key, 's' .. name)
+    end_pin(q.key, 's' .. name)
     error({ err = 'LLSTAGED part of the seek was lost before it took effect' })
 end
 
@@ -185,7 +185,7 @@ functions.landline_seek_part = on_queue({
     return respond(q, false, is_done and 0 or 1)
 end)
 
-local function check_hold(queue, plan)
+local function check_pin(queue, plan)
     if not redis.call('ZSCORE', key_for.holders(queue), 's' .. plan) then error({ err = 'LLSTALE hold' }) end
 end
 
@@ -193,7 +193,7 @@ functions.landline_seek_refer = on_queue({
     'plan',
     { 'sources', 'payload', 'snapshot:optional' },
 }, function(q, request)
-    check_hold(q.key, request.plan)
+    check_pin(q.key, request.plan)
 
     local referred = {}
     for at, source in ipairs(request.sources) do
@@ -214,12 +214,12 @@ functions.landline_seek_push = on_key({ 'plan', 'steps:list' }, function(queue, 
     on_error.undo = function()
         for _, id in ipairs(copies) do payloads.discard(queue, id) end
     end
-    check_hold(queue, request.plan)
+    check_pin(queue, request.plan)
     bulk('RPUSH', key_for.seek_copies(queue), copies)
 
     local plan = key_for.plan(queue, request.plan)
     bulk('RPUSH', plan, request.steps)
-    redis.call('PEXPIRE', plan, text_of(HOLD_MS))
+    redis.call('PEXPIRE', plan, text_of(PIN_MS))
 end)
 
 local function take_over(from, to)
@@ -262,7 +262,7 @@ functions.landline_seek_switch = on_queue({ 'floor_ms:number', 'plan' }, functio
 end)
 
 functions.landline_tidy_queue = on_queue({ 'holder' }, function(q, request)
-    end_hold(q.key, request.holder)
+    end_pin(q.key, request.holder)
     if not running_plan(q) and remove_unindexed(q.key) then return respond(q, false, true) end
 
     q.due = q.now

@@ -3,7 +3,6 @@
 local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
 local freshness = require('expiry').freshness
-local supersede_seeks = require('holds').supersede_seeks
 local key_for = require('keys')
 local drop_lines = require('lines').drop_lines
 local mask_of = require('masks').mask_of
@@ -12,6 +11,7 @@ local unmasked = require('masks').unmasked
 local respond = require('notify').respond
 local write_back = require('notify').write_back
 local standings = require('peek').standings
+local supersede_seeks = require('pins').supersede_seeks
 local end_lease = require('queue').end_lease
 local find_entry = require('queue').find_entry
 local flush_chunks = require('queue').flush_chunks

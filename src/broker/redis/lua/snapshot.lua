@@ -94,7 +94,7 @@ functions.landline_add_to_snapshot = on_key({ 'snapshot', 'run', 'queue', 'entri
     return { added }
 end)
 
--- A failover may have lost entries, or a node of an earlier release may have removed them.
+-- A failover may have lost entries.
 functions.landline_seal_snapshot = on_key({ 'snapshot', 'run', 'entries' }, function(topic, request)
     local present = min(check_lock(topic, request.snapshot, request.run), redis.call('XLEN', key_for.snapshot(topic,
         request.snapshot)))

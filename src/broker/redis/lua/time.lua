@@ -7,7 +7,6 @@ local SETTLED_MS = require('common').SETTLED_MS
 local bulk = require('common').bulk
 local text_of = require('common').text_of
 local remove_unblocked = require('early_acks').remove_unblocked
-local remove_unindexed = require('holds').remove_unindexed
 local key_for = require('keys')
 local continue_dropping_lines = require('lines').continue_dropping_lines
 local mask_of = require('masks').mask_of
@@ -19,6 +18,7 @@ local key_settled = require('ordering').key_settled
 local keys_settled = require('ordering').keys_settled
 local leave_line = require('ordering').leave_line
 local outages = require('outages')
+local remove_unindexed = require('pins').remove_unindexed
 local preempt = require('preempt')
 local ACKED_LATE = require('queue').ACKED_LATE
 local DROPPING_LINES = require('queue').DROPPING_LINES
@@ -357,7 +357,7 @@ end
 
 -- Removes a part of what was acknowledged while somebody held the index, once nobody does. `:pn` has the holders by the time when
 -- they are taken to have failed, and at 0 where to go on.
-local function end_holds(q)
+local function end_pins(q)
     local name = key_for.holders(q.key)
     redis.call('ZREMRANGEBYSCORE', name, '(0', text_of(q.now))
     local first = first_score(name, '(0')
@@ -436,7 +436,7 @@ local function advance(q)
         bulk('ZREM', key_for.settled_times(key), old)
         by(q, first_score(key_for.settled_times(key), '-inf') + SETTLED_MS)
     end
-    if q.pinned_before > 0 then end_holds(q) end
+    if q.pinned_before > 0 then end_pins(q) end
     local deadline = first_score(key_for.deadlines(key), '-inf')
     by(q, deadline > limit and deadline <= q.now and q.now + outages.RECHECK_MS or deadline)
     by(q, first_score(key_for.delayed(key), '-inf'))

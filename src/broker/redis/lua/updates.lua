@@ -2,7 +2,6 @@
 
 local on_queue = require('arguments').on_queue
 local put_back_dead = require('dead_letters').put_back_dead
-local add_hold = require('holds').add_hold
 local key_for = require('keys')
 local add_mask = require('masks').add_mask
 local gone_of = require('masks').gone_of
@@ -10,6 +9,7 @@ local unmasked = require('masks').unmasked
 local respond = require('notify').respond
 local respond_unchanged = require('notify').respond_unchanged
 local write_back = require('notify').write_back
+local add_pin = require('pins').add_pin
 local DROPPING_LINES = require('queue').DROPPING_LINES
 local by = require('queue').by
 local get_chunk = require('queue').get_chunk
@@ -30,7 +30,7 @@ local functions = {}
 -- Retention of acknowledged messages begins only once the earlier ones are masked, because compaction may have emptied those.
 local function set_retain_acked(q, retain)
     if retain and not q.retain and redis.call('EXISTS', key_for.chunks(q.key)) == 1 then
-        add_hold(q, 'update', 1)
+        add_pin(q, 'update', 1)
         return begin_scan(q, 'xr')
     end
 

@@ -40,7 +40,7 @@ impl IdReservations {
             return Ok(false);
         }
 
-        // Nodes of release 0.1.0 take IDs from the clock, and can overtake a small block before it arrives.
+        // The topic's last ID can pass a small block before that arrives, so each further attempt takes a larger one.
         let count = (append.messages.len() * PUBLISHES_PER_BLOCK).max(MIN_BLOCK).max(self.block.size * 4);
         let first = Box::pin(executor.write(keys::CATALOG, calls::ReserveIds { last_id, count })).await?;
 

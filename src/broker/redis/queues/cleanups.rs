@@ -22,7 +22,7 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 pub enum Action {
     /// Removes a deleted queue, or what a topic no longer retains.
     Purge,
-    /// Removes what a queue no longer needs. It first ends the hold named by the ID, which undoes an unfinished seek.
+    /// Removes what a queue no longer needs. It first ends the pin named by the ID, which undoes an unfinished seek.
     Tidy,
     /// Removes the snapshot named by the ID, and what its topic kept only for it.
     DropSnapshot,
@@ -121,14 +121,14 @@ impl Queues {
         Ok(adopted)
     }
 
-    /// Ignores failures, because an operation checks its hold before it takes effect.
+    /// Ignores failures, because an operation checks its pin before it takes effect.
     async fn keep_renewed(&self, cleanup: &Cleanup) -> Infallible {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
 
             let _ = self.executor.run(CATALOG, calls::RecordCleanup { record: &cleanup.encode() }).await;
             if cleanup.action == Action::Tidy {
-                let _ = self.executor.run(&cleanup.key, calls::RenewHold { holder: &cleanup.id }).await;
+                let _ = self.executor.run(&cleanup.key, calls::RenewPin { holder: &cleanup.id }).await;
             }
         }
     }

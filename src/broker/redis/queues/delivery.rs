@@ -59,7 +59,7 @@ impl UnconfirmedLeases {
             debug_assert_eq!(messages.len(), chunk.set.len());
 
             let sizes: Vec<u32> = messages.iter().map(|message| message.len() as u32).collect();
-            self.queue.hold(session, chunk.stored.chunk, share.lease, &chunk.set, &sizes, share.deadline_at_ms);
+            self.queue.record_lease(session, chunk.stored.chunk, share.lease, &chunk.set, &sizes, share.deadline_at_ms);
 
             self.leased.reserve(messages.len());
             for (index, message) in chunk.set.iter().zip(messages) {

@@ -42,7 +42,7 @@ impl Seeking {
         let name = format!("{:016x}", rand::random::<u64>());
         let holder = format!("s{name}");
         let cleanup = self.record_holder(queue, &holder).await?;
-        let held = self.hold_index(queue, &holder, snapshot, None).await?;
+        let held = self.pin_index(queue, &holder, snapshot, None).await?;
 
         // A seek to the future also purges what arrives before it takes effect. A replay cannot, because that may be due later.
         let floor_ms = if wanted.cutoff.is_none() { future_ms } else { 0 };
@@ -96,7 +96,7 @@ impl Seeking {
             return Err(EngineError::Gone);
         }
 
-        // A node of release 0.4.0 or earlier can erase the copies of a snapshot that another has just completed.
+        // A snapshot that release 0.4.0 or earlier took can lack entries.
         if plan.snapshot_entries < *sealed_entries {
             return Err(EngineError::Corrupt("the snapshot has lost some of its messages; create another".into()));
         }

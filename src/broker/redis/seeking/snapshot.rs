@@ -89,7 +89,7 @@ impl Run<'_, '_> {
         while self.seeking.executor.run(self.topic, clear).await?.has_more {}
 
         let cleanup = self.seeking.record_holder(self.queue, &self.id).await?;
-        let held = self.seeking.hold_index(self.queue, &self.id, Some(self.snapshot), Some(boundary)).await?;
+        let held = self.seeking.pin_index(self.queue, &self.id, Some(self.snapshot), Some(boundary)).await?;
         let copied = self.copy(&held, boundary).await;
         let was_held = self.seeking.release_index(self.queue, &self.id, &held).await?;
         let _ = cleanup.run().await;

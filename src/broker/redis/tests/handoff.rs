@@ -308,7 +308,7 @@ async fn a_node_that_stops_claiming_is_given_one_second_of_messages() {
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
-async fn a_message_in_its_grace_period_is_skipped_and_offered_to_another_stream() {
+async fn a_message_in_its_cooldown_is_skipped_and_offered_to_another_stream() {
     for ordered in [false, true] {
         let server = Server::start(&[]);
         let mut rig = listening(quiet_rig(&server, None).await).await;
@@ -321,7 +321,7 @@ async fn a_message_in_its_grace_period_is_skipped_and_offered_to_another_stream(
         assert!(rig.broker.leased(demand.clone()).await.unwrap().is_empty());
         let other = stream(&rig, &queue, 10).await;
         rig.modify(&queue, &leased, 0).await;
-        // The grace period begins with this request, before it is sent.
+        // The cooldown begins with this request, before it is sent.
         assert!(rig.broker.leased(demand.clone()).await.unwrap().is_empty());
         assert!(demand.cooldown.take_deferred());
         tokio::time::timeout(SOON, other.woken()).await.unwrap();

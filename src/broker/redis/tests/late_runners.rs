@@ -208,10 +208,10 @@ async fn the_turn_of_an_abandoned_seek_passes_to_the_first_call_of_the_next() {
     let queue = rig.queue(1, |_| {}).await;
     let node = &rig.broker.node;
     let view = node.queues.view(&queue).await.unwrap();
-    node.seeking.hold_index(&view, "s1", None, None).await.unwrap();
+    node.seeking.pin_index(&view, "s1", None, None).await.unwrap();
     rig.pass(10_000);
 
     let before = nodes::function_calls(&server);
-    node.seeking.hold_index(&view, "s2", None, None).await.unwrap();
+    node.seeking.pin_index(&view, "s2", None, None).await.unwrap();
     assert_eq!(nodes::function_calls(&server) - before, 1);
 }

@@ -152,7 +152,7 @@ async fn a_replica_that_joins_does_not_stand_in_for_one_that_was_promoted() {
     run(&promoted, "REPLICAOF NO ONE");
     let _joined = replica_of(&primary).await;
     assert!(publish(&rig, "m").await.unwrap_err().to_string().contains("1 of 2 replicas"));
-    eventually("the grace period ends", async || publish(&rig, "m").await.is_ok()).await;
+    eventually("the replica times out", async || publish(&rig, "m").await.is_ok()).await;
 }
 
 #[tokio::test]

@@ -456,7 +456,7 @@ async fn what_a_dead_seek_kept_goes_in_time() {
     }
     // A seek begins like this, and its node dies.
     let node = &rig.broker.node;
-    node.seeking.hold_index(&node.queues.view(&queue).await.unwrap(), "seek", None, None).await.unwrap();
+    node.seeking.pin_index(&node.queues.view(&queue).await.unwrap(), "seek", None, None).await.unwrap();
     let leased = rig.pull(&queue, 999).await;
     rig.ack(&queue, &leased).await;
     assert_eq!(payloads(), 1000);

@@ -302,7 +302,7 @@ impl Outgoing {
         let carried = (fitting < batch.messages.len()).then(|| batch.split_off(fitting));
         let left_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(self.delivery.broker.now_ms());
         let (leased, permit) = batch.send();
-        self.consumer.grace.record_delivery(&leased);
+        self.consumer.cooldown.record_delivery(&leased);
         self.sharing.record(leased.len());
         self.progress.record_sent(leased.len());
         self.outage.record_delivery();

@@ -13,7 +13,7 @@ use crate::broker::{
 
 impl QueueView {
     /// Notes what a session was given and counts it as outstanding.
-    pub fn hold(&self, session: &Arc<Session>, chunk: u64, lease: u64, set: &Set, sizes: &[u32], deadline_at_ms: u64) {
+    pub fn record_lease(&self, session: &Arc<Session>, chunk: u64, lease: u64, set: &Set, sizes: &[u32], deadline_at_ms: u64) {
         let mut all = vec![0; usize::from(set.hi - set.lo) + 1];
         for (index, size) in set.iter().zip(sizes) {
             all[usize::from(index - set.lo)] = (*size).max(1);
@@ -135,7 +135,7 @@ mod tests {
     fn credits_count_each_message_once() {
         let view = QueueView::new(QueueRef { channel: "p/s".into(), incarnation: 1 }, "gcp.sub.{p/s}:1".into());
         let session = Session::new(1);
-        view.hold(&session, 10, 5, &Set::from_sorted(&[0, 1, 3]), &[10, 20, 30], 1000);
+        view.record_lease(&session, 10, 5, &Set::from_sorted(&[0, 1, 3]), &[10, 20, 30], 1000);
         view.let_go(10, 5, |index| index == 1);
         view.let_go(10, 5, |index| index == 1);
         assert_eq!((session.outstanding_messages(), session.outstanding_bytes()), (2, 40));

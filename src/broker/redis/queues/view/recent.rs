@@ -3,7 +3,7 @@
 use super::QueueView;
 use crate::broker::{Demand, LeaseToken};
 
-/// Returned messages that are remembered per session. Others are leased and released during their grace period.
+/// Returned messages that are remembered per session. Others are leased and released during their cooldown.
 const MAX_RETURNED: usize = 2000;
 /// The tokens of an ack are remembered if there are at most this many.
 const MAX_ACKNOWLEDGED: usize = 16;
@@ -46,8 +46,8 @@ impl QueueView {
         }
     }
 
-    /// The attempts and sequences that are in their grace period for this session.
-    pub fn in_grace(&self, demand: &Demand) -> Vec<(u32, u64)> {
+    /// The attempts and sequences that are in their cooldown for this session.
+    pub fn in_cooldown(&self, demand: &Demand) -> Vec<(u32, u64)> {
         let mut view = self.view.lock();
         let Some(mut returned) = view.returned.remove(&demand.session.id) else { return Vec::new() };
         returned.retain(|(attempt, sequence)| demand.cooldown.defers(*attempt, *sequence));

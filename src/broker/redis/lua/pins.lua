@@ -1,4 +1,4 @@
--- Holds on a queue's index. While there is one, acknowledged messages are neither removed nor compacted.
+-- Pins on a queue's index. While there is one, acknowledged messages are neither removed nor compacted.
 
 local INFINITE = require('common').INFINITE
 local text_of = require('common').text_of
@@ -9,9 +9,8 @@ local by = require('queue').by
 local max = math.max
 local sub = string.sub
 
--- A hold and a seek's plan expire after this unless they are renewed. Their cleanup record normally ends them much sooner, but
--- revisions before 6 do not read it.
-local HOLD_MS = 600000
+-- A pin and a seek's plan expire after this unless they are renewed. Their cleanup record normally ends them much sooner.
+local PIN_MS = 600000
 local REMOVED_PER_CALL = 500
 
 local PLAN_KEYS = {
@@ -28,27 +27,27 @@ local function plan_of(queue, holder)
 end
 
 local function renew_plan(plan)
-    for _, key in ipairs(PLAN_KEYS) do redis.call('PEXPIRE', key(plan), text_of(HOLD_MS)) end
+    for _, key in ipairs(PLAN_KEYS) do redis.call('PEXPIRE', key(plan), text_of(PIN_MS)) end
 end
 
 -- Entries before the sequence `pinned` stay in the index.
-local function add_hold(q, holder, pinned)
-    redis.call('ZADD', key_for.holders(q.key), text_of(q.now + HOLD_MS), holder)
-    by(q, q.now + HOLD_MS)
+local function add_pin(q, holder, pinned)
+    redis.call('ZADD', key_for.holders(q.key), text_of(q.now + PIN_MS), holder)
+    by(q, q.now + PIN_MS)
     q.pinned_before = max(q.pinned_before, pinned)
 end
 
--- `supersede_seeks` derives a hold's age from its deadline. Renewing by half of the period keeps an old hold from looking new.
-local function renew_hold(q, holder)
+-- `supersede_seeks` derives a pin's age from its deadline. Renewing by half of the period keeps an old pin from looking new.
+local function renew_pin(q, holder)
     local deadline = tonumber(redis.call('ZSCORE', key_for.holders(q.key), holder))
     if not deadline or deadline <= q.now then return end
 
-    redis.call('ZADD', key_for.holders(q.key), 'GT', text_of(q.now + HOLD_MS / 2), holder)
+    redis.call('ZADD', key_for.holders(q.key), 'GT', text_of(q.now + PIN_MS / 2), holder)
     if is_seek(holder) then renew_plan(plan_of(q.key, holder)) end
 end
 
--- Also removes the holder's plan. Returns whether the hold existed.
-local function end_hold(queue, holder)
+-- Also removes the holder's plan. Returns whether the pin existed.
+local function end_pin(queue, holder)
     if redis.call('ZREM', key_for.holders(queue), holder) == 0 then return false end
 
     if is_seek(holder) then
@@ -57,7 +56,7 @@ local function end_hold(queue, holder)
     return true
 end
 
--- Returns the key of the plan of the seek that holds the index, if any.
+-- Returns the key of the plan of the seek that pins the index, if any.
 local function running_plan(q)
     if q.pinned_before ~= INFINITE then return nil end
 
@@ -66,14 +65,14 @@ local function running_plan(q)
     end
 end
 
--- Ends the holds of other seeks, which makes those fail. Returns false if one is younger than `min_age_ms`.
+-- Ends the pins of other seeks, which makes those fail. Returns false if one is younger than `min_age_ms`.
 local function supersede_seeks(q, holder, min_age_ms)
     local holders = key_for.holders(q.key)
     for _, other in ipairs(redis.call('ZRANGE', holders, '0', '-1')) do
         if is_seek(other) and other ~= holder then
-            local began = tonumber(redis.call('ZSCORE', holders, other)) - HOLD_MS
+            local began = tonumber(redis.call('ZSCORE', holders, other)) - PIN_MS
             if q.now - began < min_age_ms then return false end
-            end_hold(q.key, other)
+            end_pin(q.key, other)
         end
     end
     return true
@@ -90,7 +89,7 @@ local function remove_listed(queue, list)
 end
 
 -- The same for the payloads that seeks have left without an index entry: the copies of one that did not take effect, and what the
--- last successful one discarded. No seek may hold the index.
+-- last successful one discarded. No seek may pin the index.
 local function remove_unindexed(queue)
     if remove_listed(queue, key_for.seek_copies(queue)) then return true end
 
@@ -99,12 +98,12 @@ local function remove_unindexed(queue)
 end
 
 return {
-    HOLD_MS = HOLD_MS,
-    add_hold = add_hold,
-    end_hold = end_hold,
+    PIN_MS = PIN_MS,
+    add_pin = add_pin,
+    end_pin = end_pin,
     is_seek = is_seek,
     remove_unindexed = remove_unindexed,
-    renew_hold = renew_hold,
+    renew_pin = renew_pin,
     renew_plan = renew_plan,
     running_plan = running_plan,
     supersede_seeks = supersede_seeks,
