@@ -28,6 +28,7 @@ use crate::{
     brokers::formats::recordings,
     fixture::{
         Api, Backend, Fixture, OWN_ADDRESS, Transport, eventually, message,
+        message::{Build, texts},
         node::{Node, binary},
         rest,
         wait::SOON,
@@ -52,6 +53,7 @@ for_durable_backends!(
     a_killed_restore_is_not_served_and_can_be_run_again,
     a_broker_with_resources_is_rejected_and_unchanged,
     a_broker_with_only_the_audit_topic_counts_as_empty,
+    a_backup_keeps_a_message_whose_ack_waits_for_an_earlier_one,
 );
 tests_on! {
     #[before_commit()]
@@ -321,6 +323,21 @@ async fn a_broker_with_resources_is_rejected_and_unchanged(backend: Backend) {
     stop(&mut target);
     fails(landline(&target, &["restore"]).arg(format_1()), &format!("the broker is not empty: it has {topic}"));
     assert_eq!(start(&mut target).await.take(&subscription).await.text(), "mine");
+}
+
+async fn a_backup_keeps_a_message_whose_ack_waits_for_an_earlier_one(backend: Backend) {
+    let mut source = Fixture::start(backend).await;
+    let api = client(&source).await;
+    let (topic, subscription) = api.pair_with(|s| s.enable_message_ordering = true).await;
+    api.publish(&topic, ["gone", "slow", "quick"].map(|text| message(text).key("k"))).await;
+    let received = api.pull(&subscription, 3).await;
+    api.ack(&subscription, &received[2..]).await;
+    api.ack(&subscription, &received[..1]).await;
+    stop(&mut source);
+
+    let mut target = restored(Backend::Embedded, &back_up(&source)).await;
+    let api = start(&mut target).await;
+    assert_eq!(texts(&api.pull(&subscription, 2).await), ["slow", "quick"]);
 }
 
 async fn a_broker_with_running_nodes_is_rejected(backend: Backend) {
