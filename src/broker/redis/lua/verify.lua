@@ -2,9 +2,9 @@
 
 local on_key = require('arguments').on_key
 local text_of = require('common').text_of
-local running_plan = require('holds').running_plan
 local key_for = require('keys')
 local payloads = require('payloads')
+local running_plan = require('pins').running_plan
 local open_at = require('queue').open_at
 local is_trimmed = require('time').is_trimmed
 local read_topic = require('topic').read_topic
