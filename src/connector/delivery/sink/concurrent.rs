@@ -21,7 +21,7 @@ use super::{
     Limits, Next, Source,
     ack_group::AckGroup,
     rotation::Turn,
-    runs::{self, RunLength},
+    runs::{self, Runs},
     term::{Extension, Term},
     write_verdicts,
 };
@@ -98,7 +98,7 @@ pub(super) struct Shared<S> {
     sink: S,
     pub state: Arc<SubscriptionState>,
     pub stop: CancellationToken,
-    pub run_length: RunLength,
+    pub runs: Runs,
     delivering: AtomicUsize,
     delivered: Notify,
     acks: AckGroup,
@@ -135,7 +135,7 @@ impl Delivery {
             sink: open(&source.state),
             state: source.state.clone(),
             stop: source.stop.clone(),
-            run_length: RunLength::default(),
+            runs: Runs::default(),
             delivering: AtomicUsize::new(0),
             delivered: Notify::new(),
             acks: AckGroup::default(),
@@ -245,12 +245,12 @@ impl<S: Sink> Driver<S> {
     /// `None` if the messages of a key are not delivered in runs.
     fn run_length(&self, wanted: &Wanted) -> Option<usize> {
         let entry = &*self.source.entry;
-        // These count single messages.
-        let is_limited = entry.controls.max_outstanding.is_some() || S::interval(entry).is_some();
+        // The limits count single messages, and a transform that fails would use the attempts of unsent ones.
+        let is_limited = entry.controls.max_outstanding.is_some() || S::interval(entry).is_some() || !entry.transforms.is_empty();
         // Unsent messages must not take the place of other keys' deliveries.
         let room = (wanted.max_inflight as usize / self.window).max(1);
         (entry.subscription.enable_message_ordering && wanted.messages == 1 && !is_limited)
-            .then(|| self.shared.run_length.get().min(room))
+            .then(|| self.shared.runs.length().min(room))
     }
 
     /// Starts up to `capacity` deliveries. Returns whether to continue at once.

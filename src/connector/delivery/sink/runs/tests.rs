@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::{
-    broker::{Backoff, engine::room::Cost},
+    broker::{Backoff, Engine, SeekTarget, engine::room::Cost},
     connector::{
         ConnectorConfig,
         delivery::{
@@ -20,6 +20,7 @@ use crate::{
     model::{EncodedMessage, SubscriptionName},
 };
 
+const FAST: Duration = Duration::from_millis(10);
 const SLOW: Duration = Duration::from_secs(60);
 
 /// The messages have one key, and their number as data.
@@ -31,6 +32,7 @@ struct Destination {
     /// Each delivery's number, attempt and lease.
     received: Mutex<Vec<(u8, u32, u64)>>,
     in_flight: AtomicUsize,
+    overlaps: AtomicUsize,
 }
 
 impl Destination {
@@ -61,8 +63,8 @@ impl Sink for Arc<Destination> {
         let number = EncodedMessage::scan_system(leased.message.clone()).unwrap().data()[0];
         self.received.lock().push((number, leased.token.attempt, leased.token.lease));
 
-        assert_eq!(self.in_flight.fetch_add(1, Relaxed), 0);
-        sleep(if self.slow.contains(&number) { SLOW } else { Duration::from_millis(1) }).await;
+        self.overlaps.fetch_add(self.in_flight.fetch_add(1, Relaxed), Relaxed);
+        sleep(if self.slow.contains(&number) { SLOW } else { FAST }).await;
         self.in_flight.fetch_sub(1, Relaxed);
 
         let fails = self.failing == Some(number) && leased.token.attempt == 1;
@@ -92,6 +94,7 @@ async fn a_fast_destination_gets_a_key_in_runs() {
 
     assert_eq!(destination.numbers_and_attempts(), first_attempts(0..25));
     assert_eq!(destination.run_lengths(), [1, MAX_LENGTH, MAX_LENGTH, 4]);
+    assert_eq!(destination.overlaps.load(Relaxed), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,6 +103,7 @@ async fn a_failure_ends_its_run_and_uses_only_its_own_attempt() {
     eventually(|| async { rig.backlog(&name).await == 0 }).await;
 
     assert_eq!(destination.numbers_and_attempts(), [first_attempts(0..5), vec![(4, 2)], first_attempts(5..12)].concat());
+    assert_eq!(destination.run_lengths(), [1, 4, 1, 7], "the retry is acknowledged before the next delivery");
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,4 +117,19 @@ async fn a_slow_delivery_keeps_only_its_own_lease_and_ends_the_runs() {
     eventually(|| async { rig.backlog(&name).await == 0 }).await;
     assert_eq!(destination.numbers_and_attempts(), first_attempts(0..12));
     assert_eq!(destination.run_lengths(), [1, 4, 1, 1, 1, 4]);
+    assert_eq!(destination.overlaps.load(Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_purged_message_follows_a_newer_one_of_its_key() {
+    let (rig, name, destination) = deliver(20, Destination::default()).await;
+    eventually(|| async { destination.received.lock().len() == 3 }).await;
+
+    let queue = rig.connector.resources.subscription(&name).await.unwrap().queue.clone();
+    rig.broker.seek(&queue, SeekTarget::Time(rig.broker.now_ms() + 1), None).await.unwrap();
+    rig.pass(Duration::from_secs(1));
+    rig.publish_to("topic", vec![EncodedMessage::encode(&[100], [], "key")]).await;
+    sleep(SLOW).await;
+
+    assert_eq!(destination.numbers_and_attempts(), [first_attempts(0..3), vec![(100, 1)]].concat());
 }
