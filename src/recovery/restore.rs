@@ -217,8 +217,11 @@ impl Source {
     pub async fn record(&mut self) -> Result<Option<(Kind, Record)>, Error> {
         let item = self.next_if(|item| matches!(item, Item::Record(kind, _) if !KINDS.contains(kind))).await?;
         let Some(Item::Record(kind, record)) = item else { return Ok(None) };
-        if kind == Kind::Policy {
-            self.grants.extend(record::decode::<StoredPolicy>(&record)?.policy.describe_grants(&record.name));
+        // A corrupt policy grants nothing, and must not stop the restore.
+        if kind == Kind::Policy
+            && let Ok(stored) = record::decode::<StoredPolicy>(&record)
+        {
+            self.grants.extend(stored.policy.describe_grants(&record.name));
         }
         Ok(Some((kind, self.renumber(kind, record)?)))
     }
