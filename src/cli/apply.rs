@@ -86,7 +86,7 @@ pub(crate) enum ApplyError {
     #[error("{}", .0.about("cannot list the subscriptions of a topic that --prune would delete"))]
     SubscriptionsUnknown(Failure),
     #[error(
-        "{}nothing was changed; keep such a topic in the file, or first delete or detach those subscriptions",
+        "{}nothing was changed; keep such a topic in the file, or first delete or detach those subscriptions, which discards their backlogs",
         .0.iter().map(|reference| format!("{reference}, which --prune would delete{NEXT_LINE}")).collect::<String>()
     )]
     OrphanedSubscriptions(Vec<String>),

@@ -44,7 +44,7 @@ pub(crate) enum ResetError {
     Target(#[from] TargetError),
     #[error("{}", failure.about(&format!("projects/{project}")))]
     Request { project: String, failure: Failure },
-    #[error("nothing was deleted, because {}; first delete or detach those subscriptions", .0.join(", and "))]
+    #[error("nothing was deleted, because {}; first delete or detach those subscriptions, which discards their backlogs", .0.join(", and "))]
     OrphanedSubscriptions(Vec<String>),
 }
 
