@@ -389,6 +389,9 @@ fn list(file: &EncryptionKeys) -> Vec<String> {
             lines.push(format!("  version {number}  {}  {state}", hex::encode(id)));
         }
     }
+    if file.allows_plain_text {
+        lines.push("Default key: none".into());
+    }
     lines
 }
 
