@@ -269,9 +269,8 @@ impl Facts {
 
         let mut findings: Vec<_> = checks.iter().filter_map(|check| check(&self)).collect();
         for (causes, symptoms) in SYMPTOMS {
-            let is_among = |finding: &Finding, list: &[&Cause]| list.iter().any(|cause| cause.name == finding.cause.name);
-            if findings.iter().any(|finding| is_among(finding, causes)) {
-                findings.retain(|finding| !is_among(finding, symptoms));
+            if findings.iter().any(|finding| causes.contains(&finding.cause)) {
+                findings.retain(|finding| !symptoms.contains(&finding.cause));
             }
         }
         if findings.is_empty() && self.export.is_none() && !self.retains_audit_records {

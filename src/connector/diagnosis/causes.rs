@@ -7,7 +7,7 @@
 mod tests;
 
 /// The part of a finding that is the same for every subscription.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Cause {
     /// A stable identifier.
     pub name: &'static str,
