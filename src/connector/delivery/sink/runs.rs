@@ -1,7 +1,7 @@
-//! Delivers several messages of an ordering key, a *run*, from one lease and with one ack.
+//! Delivers several messages of an ordering key, a *run*, from one lease.
 //!
-//! Otherwise each message of a key costs the broker a lease and an ack. The sink still gets one message at a time, and the next
-//! only after the last has succeeded.
+//! Otherwise each message of a key costs the broker a lease. The sink still gets one message at a time, and the next only after
+//! the broker has the ack of the last. If the acks were written together, a crash would take the key back to an older message.
 
 use std::{
     collections::HashMap,
@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use futures::future::join;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -24,9 +23,8 @@ use crate::connector::{
     },
 };
 
-/// The deliveries of one key that a node's crash can repeat.
 pub(super) const MAX_LENGTH: usize = 10;
-/// After this long, a run writes its acks and releases its unsent messages. A slow delivery then holds only its own lease and memory.
+/// After this long, a run releases its unsent messages. A slow delivery then holds only its own lease and memory.
 pub(super) const MAX_TIME: Duration = Duration::from_millis(250);
 
 /// The runs of one subscription.
@@ -88,34 +86,34 @@ impl<S: Sink> Shared<S> {
 
         let began = Instant::now();
         let mut unsent = run.split_off(0);
-        let mut verdicts = Vec::new();
         let mut deliveries = 0;
 
-        loop {
+        let verdicts = loop {
             let later = unsent.split_off(1);
-            let mut next = mem::replace(&mut unsent, later);
-            let is_retry = next.messages[0].token.attempt > 1;
-            let result = {
-                let mut delivering = pin!(self.deliver(entry, &mut next));
+            *run = mem::replace(&mut unsent, later);
+            let verdicts = {
+                let mut delivering = pin!(self.deliver(entry, run));
                 match timeout_at(began + MAX_TIME, &mut delivering).await {
-                    Ok(result) => result,
+                    Ok(verdicts) => verdicts,
                     Err(_) => {
                         self.runs.record(0, MAX_TIME);
                         unsent.release();
-                        join(delivering, write_verdicts(&self.state, &self.stop, run, mem::take(&mut verdicts))).await.0
+                        delivering.await
                     }
                 }
             };
 
-            verdicts.push(result.first().copied().unwrap_or(Verdict::Release));
-            run.append(next);
             deliveries += 1;
-
-            // The ack of a retry must not wait, because a crash could use the message's last attempt.
-            if unsent.is_empty() || result != [Verdict::Ack] || is_retry || !self.runs.is_current(key, lease) {
-                break;
+            if unsent.is_empty() || verdicts != [Verdict::Ack] {
+                break verdicts;
             }
-        }
+
+            write_verdicts(&self.state, &self.stop, run, verdicts).await;
+            let is_acked = self.state.write_pending(run.session).await.is_ok();
+            if !is_acked || began.elapsed() >= MAX_TIME || !self.runs.is_current(key, lease) {
+                break Vec::new();
+            }
+        };
 
         self.runs.end(key, lease);
         self.runs.record(deliveries, began.elapsed());

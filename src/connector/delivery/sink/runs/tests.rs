@@ -103,13 +103,14 @@ async fn a_failure_ends_its_run_and_uses_only_its_own_attempt() {
     eventually(|| async { rig.backlog(&name).await == 0 }).await;
 
     assert_eq!(destination.numbers_and_attempts(), [first_attempts(0..5), vec![(4, 2)], first_attempts(5..12)].concat());
-    assert_eq!(destination.run_lengths(), [1, 4, 1, 7], "the retry is acknowledged before the next delivery");
+    assert_eq!(destination.run_lengths(), [1, 4, 8]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_delivery_keeps_only_its_own_lease_and_ends_the_runs() {
     let (rig, name, destination) = deliver(12, Destination { slow: 4..7, ..Destination::default() }).await;
     eventually(|| async { destination.received.lock().len() == 5 }).await;
+    assert_eq!(rig.backlog(&name).await, 8, "each ack precedes the next delivery");
     sleep(MAX_TIME * 2).await;
     assert_eq!((rig.backlog(&name).await, rig.outstanding(&name).await), (8, 1));
 
