@@ -33,7 +33,11 @@ use crate::{
             traces::facts,
         },
     },
-    model::{Subscription, limits::MAX_PULL_BYTES, text::with_causes},
+    model::{
+        Subscription,
+        limits::{DEFAULT_MIN_BACKOFF_SECONDS, MAX_PULL_BYTES},
+        text::with_causes,
+    },
     telemetry::{self, Operation, Origin},
 };
 
@@ -41,8 +45,8 @@ use crate::{
 const LEASE_MARGIN: Duration = Duration::from_secs(5);
 /// The task, connection and TLS buffers of one request.
 const REQUEST_BYTES: usize = 32 * 1024;
-/// The backoff of an [excused](Sent::Excused) message, which lets other messages pass. It is the default minimum of a retry policy.
-const EXCUSED_BACKOFF_MS: u64 = 10_000;
+/// The backoff of an [excused](Sent::Excused) message, which lets other messages pass.
+const EXCUSED_BACKOFF_MS: u64 = DEFAULT_MIN_BACKOFF_SECONDS as u64 * 1000;
 
 /// Why a push failed.
 struct Failed {
