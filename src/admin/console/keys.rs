@@ -6,12 +6,7 @@ use super::context::Context;
 use crate::{
     admin::diagnosis::survey::Survey,
     connector::{
-        diagnosis::{
-            Finding, causes,
-            installation::NodeFinding,
-            status::{Problem, State, Status},
-            topic,
-        },
+        diagnosis::{Finding, causes, installation::NodeFinding, status::State, topic},
         monitor::inventory::Item,
         resources::topics::StoredTopic,
     },
@@ -20,22 +15,13 @@ use crate::{
 /// Resources that a finding names.
 const NAMED: usize = 3;
 
-pub fn is_missing_key(cause: &str) -> bool {
-    cause == causes::ENCRYPTION_KEY_MISSING.name
-}
-
-/// The finding of a subscription that lacks a key for its topic or for its messages.
-fn problem_of(status: &Status) -> Option<&Problem> {
-    status.findings.iter().find(|problem| is_missing_key(problem.cause.name))
-}
-
 pub fn lacks_key(survey: &Survey, item: &Item) -> bool {
-    survey.status(item).is_some_and(|status| problem_of(status).is_some())
+    survey.status(item).is_some_and(|status| status.missing_key().is_some())
 }
 
 /// The finding of a topic that cannot encrypt its messages.
 pub fn finding_of(context: &Context, stored: &StoredTopic) -> Option<Finding> {
-    topic::key_finding(stored, &context.connector.encryption).filter(|finding| is_missing_key(finding.cause.name))
+    topic::key_finding(stored, &context.connector.encryption).filter(|finding| causes::is_missing_key(finding.cause.name))
 }
 
 /// The findings of all topics that the caller sees. A topic may have no subscription whose state would show them.
@@ -55,7 +41,7 @@ pub fn of_topic(context: &Context, stored: &StoredTopic, survey: &Survey, attach
     }
 
     grouped(attached.iter().filter_map(|item| {
-        let problem = problem_of(survey.status(item)?)?;
+        let problem = survey.status(item)?.missing_key()?;
         Some((problem.cause, problem.summary.clone(), item.summary.name.to_string()))
     }))
 }

@@ -213,7 +213,7 @@ pub async fn page(context: Context) -> Result<Response, Failure> {
     // The page shows the risks with the broker's durability.
     findings.retain(|finding| finding.cause != causes::DURABILITY_AT_RISK.name);
     findings.extend(keys::of_topics(&context));
-    findings.sort_by_key(|finding| (finding.severity, !keys::is_missing_key(&finding.cause)));
+    findings.sort_by_key(|finding| (finding.severity, !causes::is_missing_key(&finding.cause)));
     let process = process::read();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |now| now.as_secs_f64());
     let metrics = connector.engine().metrics();

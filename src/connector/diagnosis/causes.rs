@@ -15,6 +15,11 @@ pub(crate) struct Cause {
     pub remedy: &'static str,
 }
 
+/// Whether the cause with this name is a missing encryption key, which can bring about the other findings.
+pub(crate) fn is_missing_key(name: &str) -> bool {
+    name == ENCRYPTION_KEY_MISSING.name
+}
+
 /// Defines a constant for each entry, and the manual's tables. Only the manual shows these fields:
 ///
 /// - `mark`: `*` if the cause is reported only when the backlog lags.

@@ -73,6 +73,11 @@ pub(crate) struct Status {
 }
 
 impl Status {
+    /// The finding of a subscription that lacks a key for its topic or for its messages.
+    pub fn missing_key(&self) -> Option<&Problem> {
+        self.findings.iter().find(|problem| causes::is_missing_key(problem.cause.name))
+    }
+
     pub fn of(diagnosis: &Diagnosis) -> Self {
         let problem =
             |finding: &Finding| Problem { cause: finding.cause, severity: finding.severity, summary: finding.summary.clone() };
@@ -222,7 +227,7 @@ impl Diagnostics {
         let is_lagging = facts.is_lagging();
         let may_be_encrypted = facts.stats.undelivered_messages > 0 && self.resources.encryption.has_begun();
         let status = Status::of(&facts.diagnose());
-        let lacks_key = status.findings.iter().any(|problem| problem.cause.name == causes::ENCRYPTION_KEY_MISSING.name);
+        let lacks_key = status.missing_key().is_some();
         let is_conclusive = match status.state {
             // Only the messages show that a key version is missing, which would be the cause of the other findings.
             State::Error | State::Warning if may_be_encrypted && !lacks_key => false,
