@@ -4,6 +4,8 @@
 
 mod node;
 mod readiness;
+#[cfg(test)]
+mod tests;
 mod trends;
 
 use std::time::Duration;

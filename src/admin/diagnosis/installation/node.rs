@@ -20,11 +20,11 @@ use crate::{
     util::text_file::reload_status,
 };
 
-const EXPIRY_NOTICE: Duration = Duration::from_secs(7 * 86_400);
+pub(super) const EXPIRY_NOTICE: Duration = Duration::from_secs(7 * 86_400);
 /// A changed Secret can take two minutes to reach every pod.
-const KEYS_ROLLOUT: Duration = Duration::from_secs(300);
-const OPEN_FILES_PERCENT: u64 = 80;
-const BACKUP_FAILURE_LASTS: Duration = Duration::from_secs(3600);
+pub(super) const KEYS_ROLLOUT: Duration = Duration::from_secs(300);
+pub(super) const OPEN_FILES_PERCENT: u64 = 80;
+pub(super) const BACKUP_FAILURE_LASTS: Duration = Duration::from_secs(3600);
 
 impl NodeChecks for Admin {
     fn findings(&self) -> Vec<NodeFinding> {

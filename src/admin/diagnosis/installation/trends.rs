@@ -17,14 +17,18 @@ use crate::{
     telemetry::requests::CODES,
 };
 
-const INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const INTERVAL: Duration = Duration::from_secs(30);
 /// Three minutes, because gRPC clients wait up to two between attempts to connect.
-const WINDOW_SAMPLES: usize = 6;
-const WINDOWS: usize = 3;
+pub(super) const WINDOW_SAMPLES: usize = 6;
+pub(super) const WINDOWS: usize = 3;
 /// An hour.
-const KEPT_SAMPLES: usize = 120;
-const SERVER_ERRORS: [&str; 4] = ["INTERNAL", "UNAVAILABLE", "UNKNOWN", "DATA_LOSS"];
-const SLOW_SYNC_MICROS: u64 = 500_000;
+pub(super) const KEPT_SAMPLES: usize = 120;
+pub(super) const SERVER_ERRORS: [&str; 4] = ["INTERNAL", "UNAVAILABLE", "UNKNOWN", "DATA_LOSS"];
+pub(super) const SLOW_SYNC_MICROS: u64 = 500_000;
+/// A window counts if more than this share of its events were bad.
+pub(super) const BAD_PERCENT: u64 = 1;
+/// A load balancer's health check ends with a reset.
+pub(super) const HARMLESS_HANDSHAKE_FAILURE: &str = "reset";
 
 /// How many events there were, and how many of them were bad.
 #[derive(Clone, Copy, Default)]
@@ -67,8 +71,8 @@ impl Counters {
         }
 
         for (listener, acceptor) in admin.observed.tls.iter() {
-            // A load balancer's health check ends with a reset.
-            let failures = acceptor.handshakes.failures().filter(|(cause, total)| *cause != "reset" && *total > 0);
+            let failures =
+                acceptor.handshakes.failures().filter(|(cause, total)| *cause != HARMLESS_HANDSHAKE_FAILURE && *total > 0);
             counters.failed_handshakes.extend(failures.map(|(cause, total)| ((listener, cause), total)));
         }
         counters
@@ -85,13 +89,13 @@ impl Trends {
         self.0.truncate(KEPT_SAMPLES);
     }
 
-    /// The events of the latest window, if more than 1% were bad in every window.
+    /// The events of the latest window, if more than [`BAD_PERCENT`] were bad in every window.
     fn lasting(&self, share: impl Fn(&Counters) -> Share) -> Option<Share> {
         let window = |index: usize| {
             let end = share(self.0.get(index * WINDOW_SAMPLES)?);
             let start = self.0.get((index + 1) * WINDOW_SAMPLES).map(&share).unwrap_or_default();
             let events = Share { bad: end.bad - start.bad, all: end.all - start.all };
-            (events.bad * 100 > events.all).then_some(events)
+            (events.bad * 100 > events.all * BAD_PERCENT).then_some(events)
         };
         window(0).filter(|_| (1..WINDOWS).all(|index| window(index).is_some()))
     }
