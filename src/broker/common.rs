@@ -11,6 +11,7 @@ pub(crate) mod matches;
 pub(crate) mod merging;
 pub(crate) mod older_nodes;
 pub(crate) mod outages;
+pub(crate) mod scan;
 pub(crate) mod seq_set;
 pub(crate) mod sessions;
 pub(crate) mod url_file;

@@ -1,5 +1,6 @@
 //! Replay and expiry by a [`Cutoff`]. Messages are read outside the lock, one block of the index at a time.
 
+use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{
@@ -10,6 +11,7 @@ use super::{
 use crate::{
     broker::{
         Cutoff, EngineError, Filter, QueueRef,
+        common::scan::{self, Backlog, Listed, READ_BYTES},
         engine::cutoff::{Candidate, Extent},
         queue::{
             Effects, Need, Queue, SeqSet,
@@ -19,9 +21,6 @@ use crate::{
     },
     model::EncodedMessage,
 };
-
-/// A read ends with the message that reaches this size.
-const READ_BYTES: u64 = 4 << 20;
 
 fn sequences_of(block: u64, bits: &Bits) -> Vec<u64> {
     bits.iter().map(|at| block * BLOCK + at as u64).collect()
@@ -73,39 +72,9 @@ impl Shared {
     }
 
     /// The messages from before a cutoff that it does not spare.
-    pub(super) async fn cut_off(&self, queue: &QueueRef, mut cutoff: Cutoff) -> Result<SeqSet, EngineError> {
+    pub(super) async fn cut_off(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
         let extent = self.view(queue, Need::Nothing, |q, log| q.extent(&cutoff, log))?;
-        let mut cut = extent.skipped.clone();
-        let mut from = 0;
-        let mut unreadable = None;
-        'pages: while let Some(first) = extent.candidates.next(from) {
-            let page = self.view(queue, Need::Entries(&[first]), |q, log| page_at(first, &extent, &cutoff, q, log))?;
-            from = page.next;
-
-            let locations: Vec<Location> = page.candidates.iter().filter_map(|(_, location)| *location).collect();
-            let mut messages = self.log.read_each(&locations).await?.into_iter();
-            for (candidate, location) in page.candidates {
-                let message = if location.is_some() { messages.next().flatten() } else { Some(Bytes::new()) };
-
-                // Compaction may just have moved the message. Otherwise it is corrupt, and is left to delivery.
-                if message.is_none() && std::mem::replace(&mut unreadable, location) != location {
-                    from = candidate.rank;
-                    continue 'pages;
-                }
-                let Some(message) = message else { continue };
-
-                let id = EncodedMessage::sealed(&message).and_then(|(id, _)| id.parse().ok()).unwrap_or(0);
-                if !cutoff.spares(&candidate, id, message) {
-                    cut.insert(candidate.rank);
-                }
-            }
-
-            if page.is_last {
-                break;
-            }
-            tokio::task::yield_now().await;
-        }
-        Ok(cut)
+        scan::cut_off(Blocks { shared: self, queue, extent, from: Some(0), unreadable: None }, cutoff).await
     }
 
     /// Reads a queue, which does not count as use.
@@ -127,22 +96,69 @@ impl Shared {
     }
 }
 
+/// Lists a queue's messages from the blocks of its topic's index.
+struct Blocks<'a> {
+    shared: &'a Shared,
+    queue: &'a QueueRef,
+    extent: Extent,
+    /// `None` once the cutoff's time is reached.
+    from: Option<u64>,
+    /// Where the last failed read was. A second failure there is final.
+    unreadable: Option<Location>,
+}
+
+#[async_trait]
+impl Backlog for Blocks<'_> {
+    async fn next_page(&mut self, cutoff: &Cutoff) -> Result<Option<Vec<Listed>>, EngineError> {
+        let Some(first) = self.from.and_then(|from| self.extent.candidates.next(from)) else { return Ok(None) };
+        let page =
+            self.shared.view(self.queue, Need::Entries(&[first]), |q, log| page_at(first, &self.extent, cutoff, q, log))?;
+        self.from = page.next;
+
+        let locations: Vec<Location> = page.candidates.iter().filter_map(|(_, location)| *location).collect();
+        let mut messages = self.shared.log.read_each(&locations).await?.into_iter();
+        let mut listed = Vec::with_capacity(page.candidates.len());
+        for (candidate, location) in page.candidates {
+            let stored = if location.is_some() { messages.next().flatten() } else { Some(Bytes::new()) };
+
+            // Compaction may just have moved the message. Otherwise it is corrupt, and is left to delivery.
+            if stored.is_none() && std::mem::replace(&mut self.unreadable, location) != location {
+                self.from = Some(candidate.rank);
+                break;
+            }
+            let Some(stored) = stored else { continue };
+
+            let id = EncodedMessage::sealed(&stored).and_then(|(id, _)| id.parse().ok()).unwrap_or(0);
+            listed.push(Listed { candidate, id, stored });
+        }
+
+        if self.from.is_some() {
+            tokio::task::yield_now().await;
+        }
+        Ok(Some(listed))
+    }
+
+    fn unneeded(self) -> SeqSet {
+        self.extent.skipped
+    }
+}
+
 /// As many of a block's candidates as one read takes.
 struct Page {
     /// Each with its location, if it must be read. A rank is a sequence.
     candidates: Vec<(Candidate, Option<Location>)>,
-    next: u64,
-    is_last: bool,
+    /// `None` on the last page.
+    next: Option<u64>,
 }
 
 fn page_at(first: u64, extent: &Extent, cutoff: &Cutoff, queue: &Queue, log: &TopicLog) -> Page {
     let end = (first + 1).next_multiple_of(BLOCK);
-    let mut page = Page { candidates: Vec::new(), next: end, is_last: false };
+    let mut page = Page { candidates: Vec::new(), next: Some(end) };
     let mut bytes = 0;
     for sequence in extent.candidates.iter_from(first).take_while(|sequence| *sequence < end.min(log.visible_end)) {
         let Some(entry) = log.entry(sequence).filter(|entry| entry.is_there()) else { continue };
         if entry.published_ms >= cutoff.time_ms {
-            return Page { is_last: true, ..page };
+            return Page { next: None, ..page };
         }
 
         let key = log.key(sequence);
@@ -153,7 +169,7 @@ fn page_at(first: u64, extent: &Extent, cutoff: &Cutoff, queue: &Queue, log: &To
 
         bytes += location.map_or(0, |location| u64::from(location.length));
         if bytes >= READ_BYTES {
-            return Page { next: sequence + 1, ..page };
+            return Page { next: Some(sequence + 1), ..page };
         }
     }
     page

@@ -1,7 +1,7 @@
 //! Divides a queue's messages at a time, where a message can count as later than it was published.
 //!
-//! An engine goes through its index up to that time, and asks the cutoff about each message that is for the queue. It reads a
-//! payload only if the cutoff cannot decide without it.
+//! An engine lists its index up to that time, and `common/scan.rs` asks the cutoff about each message that is for the queue. A
+//! payload is read only if the cutoff cannot decide without it.
 
 use std::{
     collections::HashMap,

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
+
 use super::Queues;
 use crate::broker::{
     Cutoff, EngineError, QueueRef, Reach, SeqSet, Urgency,
+    common::scan::{self, Backlog, Listed, READ_BYTES},
     engine::cutoff::{Candidate, Custody},
     redis::{calls, chunk::Entry},
 };
 
 const DISCARDS_PER_CALL: usize = 200;
-/// A round trip ends with the payload that reaches this size.
-const READ_BYTES: u64 = 4 << 20;
 
 fn candidate(entry: &Entry, message: &calls::HeldMessage) -> Candidate {
     let custody = match message.is_unacked {
@@ -27,56 +28,72 @@ fn candidate(entry: &Entry, message: &calls::HeldMessage) -> Candidate {
     }
 }
 
-impl Queues {
-    pub async fn find_expired(self: &Arc<Self>, queue: &QueueRef, mut cutoff: Cutoff) -> Result<SeqSet, EngineError> {
-        let queue = self.view(queue).await?;
-        let mut expired = SeqSet::default();
-        let mut from = 0;
-        loop {
-            let with_deferred = matches!(cutoff.reach, Reach::Scan { .. });
-            let call = calls::Held { from, from_ms: cutoff.reach.start_ms(), before_ms: cutoff.time_ms, with_deferred };
-            let page = self.executor.run(&*queue.key, call).await?;
-            if page.is_empty() {
-                return Ok(expired);
+/// Lists a queue's messages from the entries of its index.
+struct Entries<'a> {
+    queues: &'a Queues,
+    key: &'a str,
+    from: u64,
+    /// The sequences of the entries that the queue no longer needs.
+    unneeded: SeqSet,
+}
+
+#[async_trait]
+impl Backlog for Entries<'_> {
+    async fn next_page(&mut self, cutoff: &Cutoff) -> Result<Option<Vec<Listed>>, EngineError> {
+        let with_deferred = matches!(cutoff.reach, Reach::Scan { .. });
+        let call = calls::Held { from: self.from, from_ms: cutoff.reach.start_ms(), before_ms: cutoff.time_ms, with_deferred };
+        let page = self.queues.executor.run(self.key, call).await?;
+        if page.is_empty() {
+            return Ok(None);
+        }
+
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for held in page {
+            let (_, entry) = Entry::read(&held.row, true)?;
+            self.from = entry.sequence + u64::from(entry.count);
+            if !held.is_needed {
+                self.unneeded.insert_range(entry.sequence..self.from);
+            } else {
+                let must_read = held.messages.iter().any(|message| cutoff.must_read(&candidate(&entry, message)));
+                if must_read {
+                    bytes += u64::from(entry.bytes);
+                }
+                entries.push((entry, held.messages, must_read));
             }
-
-            let mut entries = Vec::new();
-            let mut bytes = 0;
-            for held in page {
-                let (_, entry) = Entry::read(&held.row, true)?;
-                from = entry.sequence + u64::from(entry.count);
-                if !held.is_needed {
-                    expired.insert_range(entry.sequence..from);
-                } else {
-                    let must_read = held.messages.iter().any(|message| cutoff.must_read(&candidate(&entry, message)));
-                    if must_read {
-                        bytes += u64::from(entry.bytes);
-                    }
-                    entries.push((entry, held.messages, must_read));
-                }
-                if bytes >= READ_BYTES {
-                    break;
-                }
-            }
-
-            let unread: Vec<_> = entries.iter().filter_map(|(entry, _, must_read)| must_read.then_some(entry)).collect();
-            let mut chunks = self.chunks(&queue.key, &unread).await?.into_iter();
-            for (entry, messages, must_read) in entries {
-                let chunk = if must_read { chunks.next().flatten() } else { None };
-                if must_read && chunk.is_none() {
-                    continue;
-                }
-
-                for message in messages {
-                    let index = message.index as u16;
-                    let id = chunk.as_ref().map_or(0, |chunk| entry.first_id + chunk.id_offset(index));
-                    let stored = chunk.as_ref().map(|chunk| chunk.message(index));
-                    if !cutoff.spares(&candidate(&entry, &message), id, stored.unwrap_or_default()) {
-                        expired.insert(entry.sequence + message.index);
-                    }
-                }
+            if bytes >= READ_BYTES {
+                break;
             }
         }
+
+        let unread: Vec<_> = entries.iter().filter_map(|(entry, _, must_read)| must_read.then_some(entry)).collect();
+        let mut chunks = self.queues.chunks(self.key, &unread).await?.into_iter();
+        let mut listed = Vec::new();
+        for (entry, messages, must_read) in entries {
+            let chunk = if must_read { chunks.next().flatten() } else { None };
+            if must_read && chunk.is_none() {
+                continue;
+            }
+
+            for message in messages {
+                let index = message.index as u16;
+                let id = chunk.as_ref().map_or(0, |chunk| entry.first_id + chunk.id_offset(index));
+                let stored = chunk.as_ref().map(|chunk| chunk.message(index)).unwrap_or_default();
+                listed.push(Listed { candidate: candidate(&entry, &message), id, stored });
+            }
+        }
+        Ok(Some(listed))
+    }
+
+    fn unneeded(self) -> SeqSet {
+        self.unneeded
+    }
+}
+
+impl Queues {
+    pub async fn find_expired(self: &Arc<Self>, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
+        let queue = self.view(queue).await?;
+        scan::cut_off(Entries { queues: self, key: &queue.key, from: 0, unneeded: SeqSet::default() }, cutoff).await
     }
 
     pub async fn discard(self: &Arc<Self>, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {
