@@ -104,10 +104,25 @@ pub(crate) struct NodeParts {
     pub signing_secret: Option<SigningSecret>,
 }
 
+/// What is below all parts. Each part copies the fields that it needs.
+struct NodeContext {
+    broker: Arc<dyn Engine>,
+    options: Arc<ConnectorConfig>,
+    pools: Arc<Pools>,
+    tracer: Option<Arc<Tracer>>,
+    keyring: Arc<Keyring>,
+    encryption: Arc<Encryption>,
+    audit_log: AuditLog,
+}
+
 /// The Pub/Sub operations of one node, on one broker. The transports share it.
 pub struct Connector {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
+    pools: Arc<Pools>,
+    tracer: Option<Arc<Tracer>>,
+    keyring: Arc<Keyring>,
+    audit_log: AuditLog,
     pub(crate) supervisor: Supervisor,
     /// `None` if the node has no signing secret.
     pub(crate) signing: Option<Arc<Signing>>,
@@ -149,19 +164,15 @@ impl Connector {
             supervisor.membership.clone(),
         ));
         let transforms = Arc::new(Transforms::new(broker.clone(), options.clone(), pools.clone()));
-        let resources = Arc::new(Resources::new(
-            broker.clone(),
-            options.clone(),
-            parts,
-            keyring,
-            encryption.clone(),
-            transforms.clone(),
-            observer.clone(),
-        ));
-        let undo_cleanup = Arc::new(undo::Cleanup::new(resources.clone()));
-        let expiry = Arc::new(Expiry::new(resources.clone(), peers.clone()));
-        let publisher = Arc::new(Publisher::new(resources.clone(), undo_cleanup.clone(), transforms.clone(), observer.clone()));
+
+        let node = NodeContext { broker, options, pools, tracer: parts.tracer, keyring, encryption, audit_log: parts.audit_log };
+        let resources = Arc::new(Resources::new(&node, transforms.clone(), observer.clone(), parts.destinations));
+        let undo_cleanup = Arc::new(undo::Cleanup::new(&resources));
+        let expiry = Arc::new(Expiry::new(&node, resources.clone(), peers.clone()));
+        let publisher =
+            Arc::new(Publisher::new(&node, resources.clone(), undo_cleanup.clone(), transforms.clone(), observer.clone()));
         let delivery = Arc::new(Delivery::new(
+            &node,
             resources.clone(),
             publisher.clone(),
             transforms,
@@ -169,19 +180,32 @@ impl Connector {
             observer.clone(),
             &supervisor,
         ));
-        let operations =
-            Arc::new(Operations::new(resources.clone(), publisher.clone(), delivery.clone(), peers.clone(), observer.clone()));
-        let diagnostics = Diagnostics::new(resources.clone(), operations.clone(), peers.clone());
+        let operations = Arc::new(Operations::new(
+            &node,
+            resources.clone(),
+            publisher.clone(),
+            delivery.clone(),
+            peers.clone(),
+            observer.clone(),
+        ));
+        let diagnostics = Diagnostics::new(&node, resources.clone(), operations.clone(), peers.clone());
         let monitor =
-            Arc::new(Monitor::new(resources.clone(), expiry.clone(), delivery.clone(), observer.clone(), peers.clone()));
+            Arc::new(Monitor::new(&node, resources.clone(), expiry.clone(), delivery.clone(), observer.clone(), peers.clone()));
+
         resources.start(&supervisor);
         expiry.start(&supervisor);
         undo_cleanup.start(&supervisor);
         publisher.start(&supervisor);
         delivery.start(&supervisor, peers.clone());
+
+        let NodeContext { broker, options, pools, tracer, keyring, encryption, audit_log } = node;
         Ok(Arc::new(Self {
             broker,
             options,
+            pools,
+            tracer,
+            keyring,
+            audit_log,
             supervisor,
             signing,
             encryption,
@@ -227,20 +251,20 @@ impl Connector {
 
     /// The node's memory budget and worker slots.
     pub(crate) fn pools(&self) -> &Arc<Pools> {
-        &self.resources.pools
+        &self.pools
     }
 
     pub(crate) fn audit_log(&self) -> AuditLog {
-        self.resources.audit_log.clone()
+        self.audit_log.clone()
     }
 
     pub(crate) fn keyring(&self) -> &Arc<Keyring> {
-        &self.resources.keyring
+        &self.keyring
     }
 
     /// The tracer, where spans are recorded.
     pub(crate) fn tracer(&self) -> Option<&Tracer> {
-        self.resources.tracer.as_deref()
+        self.tracer.as_deref()
     }
 }
 

@@ -62,11 +62,11 @@ pub(super) struct Undoer<'a> {
 }
 
 pub(super) async fn list(connector: &Connector, access: &Access) -> Result<List, Failure> {
-    let all = connector.resources.list_undo_records().await?;
+    let all = connector.resources.undo.list_records().await?;
     let visible = permissions::visible(connector, access, &all).await?;
 
     let changes = undoable(&visible).map(Listed::from);
-    Ok(List { window_seconds: connector.resources.undo_window_ms() / 1000, changes: changes.collect() })
+    Ok(List { window_seconds: connector.resources.undo.window_ms() / 1000, changes: changes.collect() })
 }
 
 /// The full names that a request can mean.
@@ -164,7 +164,7 @@ fn target_of(options: &Options, change: &RecordedChange) -> Result<String, Conne
 
 impl Undoer<'_> {
     pub async fn run(&self, options: &Options) -> Result<Outcome, Failure> {
-        let all = self.connector.resources.list_undo_records().await?;
+        let all = self.connector.resources.undo.list_records().await?;
         let mut others = match options.discard {
             true => permissions::discardable(self.connector, self.access, &all, &full_names(&options.name)?).await?,
             false => permissions::visible(self.connector, self.access, &all).await?,
@@ -242,7 +242,8 @@ impl Undoer<'_> {
         let newest = |name: &String| {
             let has_id = |record: &UndoRecord| options.id.as_ref().is_none_or(|id| *id == format_id(record.change.id()));
             let index = permitted.iter().position(|record| record.change.resource_name == *name && has_id(record))?;
-            let is_certain = options.id.is_some() || !self.connector.resources.is_undone_past_window(&permitted[index].change);
+            let is_certain =
+                options.id.is_some() || !self.connector.resources.undo.is_undone_past_window(&permitted[index].change);
             is_certain.then_some(index)
         };
 
@@ -256,7 +257,7 @@ impl Undoer<'_> {
         let permission = if names[0].contains("/topics/") { P::TopicsDelete } else { P::SubscriptionsDelete };
         self.access.require(permission, &names[0]).await?;
 
-        let reason = match self.connector.resources.undo_window_ms() {
+        let reason = match self.connector.resources.undo.window_ms() {
             0 => "UNDO_WINDOW is not set on this node".into(),
             _ => format!(
                 "check the name; the deadline may have passed, or the broker was full. {} lists the changes",
@@ -275,7 +276,7 @@ impl Undoer<'_> {
         entry.backlog = record.change.backlog;
         let pending = self.connector.audit_log().begin(entry);
 
-        let removed = self.connector.resources.discard_change(&record.change).await;
+        let removed = self.connector.undo_cleanup.discard_change(&record.change).await;
         let removed = removed.and_then(|is_removed| if is_removed { Ok(()) } else { Err(ConnectorError::Contended) });
         finish(pending, removed, |()| format!("the {} can no longer be undone", record.change.action.verb()))
     }

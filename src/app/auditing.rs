@@ -93,7 +93,7 @@ impl Auditing {
 
 /// Discards more of the oldest records than were just `added`, if the subscription or the broker is too full.
 async fn trim(connector: &Connector, name: &SubscriptionName, max_bytes: u64, added: usize) -> Result<(), ConnectorError> {
-    let bytes = connector.resources.backlog(name).await?.backlog_bytes;
+    let bytes = connector.resources.records.backlog(name).await?.backlog_bytes;
     let is_short_of_space = bytes > MIN_READS_BYTES && connector.engine().bulk().used_percent().await? > MAX_BROKER_PERCENT;
     if bytes <= max_bytes && !is_short_of_space {
         return Ok(());
@@ -211,15 +211,15 @@ impl TopicPublisher {
     /// Moves the policy and the records of a subscription to another, and deletes it.
     async fn replace(&self, from: &Subscription, version: u64, to: &SubscriptionName) -> Result<(), ConnectorError> {
         let resources = &self.connector.resources;
-        let (policy, _) = resources.get_policy(from.name.as_str()).await?;
+        let (policy, _) = resources.policies.get(from.name.as_str()).await?;
         if !policy.bindings.is_empty() {
-            resources.set_policy(to.as_str(), Some(policy), &[]).await?;
+            resources.policies.set(to.as_str(), Some(policy), &[]).await?;
         }
         self.connector.operations.relocate(from, version, to).await
     }
 
     async fn read(&self, name: &SubscriptionName) -> Result<Option<(Subscription, u64)>, ConnectorError> {
-        match self.connector.resources.read_stored(name).await {
+        match self.connector.resources.records.read_stored_subscription(name).await {
             Err(ConnectorError::NotFound(_)) => Ok(None),
             found => found.map(|(stored, version)| Some((stored.subscription, version))),
         }
@@ -233,7 +233,7 @@ impl TopicPublisher {
         predecessor: Option<&Subscription>,
     ) -> Result<(), ConnectorError> {
         let topic = TopicDraft { name: self.topic.to_string(), ..TopicDraft::default() };
-        self.record(method::CREATE_TOPIC, self.topic.as_str(), self.connector.resources.create_topic(topic).await)?;
+        self.record(method::CREATE_TOPIC, self.topic.as_str(), self.connector.resources.topics.create(topic).await)?;
 
         let retention = |old: &Subscription| Span { seconds: (old.message_retention_ms / 1000) as i64, nanos: 0 };
         let subscription = SubscriptionDraft {
@@ -245,7 +245,7 @@ impl TopicPublisher {
             expiration_policy: Some(None),
             ..SubscriptionDraft::default()
         };
-        self.record(method::CREATE_SUBSCRIPTION, name.as_str(), self.connector.resources.create_subscription(subscription).await)
+        self.record(method::CREATE_SUBSCRIPTION, name.as_str(), self.connector.resources.subscriptions.create(subscription).await)
     }
 
     /// Fails for a subscription of another topic, because nodes that disagree about `AUDIT_TOPIC` would take it from each other.
@@ -257,7 +257,7 @@ impl TopicPublisher {
         match self.connector.resources.topic(&self.topic).await {
             Ok(entry) if entry.topic.incarnation == subscription.topic_incarnation => Ok(false),
             // The cached topic can be older than the subscription.
-            Ok(_) | Err(ConnectorError::NotFound(_)) => match self.connector.resources.get_topic(&self.topic).await {
+            Ok(_) | Err(ConnectorError::NotFound(_)) => match self.connector.resources.topics.get(&self.topic).await {
                 Err(ConnectorError::NotFound(_)) => Ok(true),
                 found => Ok(found?.topic.incarnation != subscription.topic_incarnation),
             },

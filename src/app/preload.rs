@@ -135,7 +135,7 @@ async fn marker(connector: &Connector) -> Result<Bytes, Error> {
 /// Applies the resources to a sandbox. Returns the other resources that they refer to, which the broker may have.
 pub(super) async fn validate(config: &Config, sandbox: &Arc<Connector>) -> Result<BTreeSet<String>, Error> {
     let document = document(config)?;
-    sandbox.resources.treat_functions_as_stored();
+    sandbox.resources.locales.treat_functions_as_stored();
     let sandbox = caller(sandbox)?;
 
     let plan = Plan::make(&document, &sandbox, &[]).await.map_err(|(at, failure)| failed(at, failure))?;

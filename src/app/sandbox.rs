@@ -25,7 +25,7 @@ pub(super) async fn connector(options: ConnectorConfig, roles: CustomRoles) -> R
     let parts = NodeParts { destinations: Some(Arc::new(AnyDestination)), ..NodeParts::default() };
     let connector = Connector::start(broker, options, parts).await.map_err(broker_error)?;
 
-    connector.resources.set_custom_roles(roles);
-    connector.resources.treat_functions_as_stored();
+    connector.resources.policies.set_custom_roles(roles);
+    connector.resources.locales.treat_functions_as_stored();
     Ok(connector)
 }

@@ -77,7 +77,7 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
     connector::data_id::maintain(broker.clone(), &connector.supervisor).await;
 
     // Preloaded policies may bind them.
-    connector.resources.set_custom_roles(CustomRoles::Defined(security::projects(&config.auth)?.custom_roles()));
+    connector.resources.policies.set_custom_roles(CustomRoles::Defined(security::projects(&config.auth)?.custom_roles()));
     let preload = Preload::run(config, &connector, context.port).await?;
 
     let push = Pushing::start(config, &connector, context.port)?;

@@ -81,7 +81,7 @@ impl Requester<'_> {
         expected_version: Option<u64>,
     ) -> Result<SubscriptionView, AdmissionError> {
         let authorize = |push: &PushConfig, export: &Export| self.check_accounts(&accounts_of(push, export));
-        resources.update_subscription(draft, mask, expected_version, authorize).await
+        resources.subscriptions.update(draft, mask, expected_version, authorize).await
     }
 
     /// Carries out an admitted update of a topic. Only the stored labels show whether it sets an expiry.
@@ -96,13 +96,13 @@ impl Requester<'_> {
         let may_delete = self
             .under_policies()
             .is_none_or(|(guard, caller)| missing(guard, caller, &required).is_ok_and(|missing| missing.is_empty()));
-        if let Some(topic) = resources.update_topic_as(&draft, mask, expected_version, may_delete).await? {
+        if let Some(topic) = resources.topics.update_as(&draft, mask, expected_version, may_delete).await? {
             return Ok(topic);
         }
 
         // Audit mode only logs the denial.
         self.authorize(&required).await?;
-        Ok(resources.update_topic_at(&draft, mask, expected_version).await?)
+        Ok(resources.topics.update_at(&draft, mask, expected_version).await?)
     }
 
     async fn authorize(self, required: &Requirements) -> Result<(), AdmissionError> {

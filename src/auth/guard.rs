@@ -89,7 +89,7 @@ impl Guard {
         // Preloading has a guard without policies, which must not remove the roles.
         let roles = projects.custom_roles();
         if !roles.is_empty() {
-            connector.resources.set_custom_roles(CustomRoles::Defined(roles));
+            connector.resources.policies.set_custom_roles(CustomRoles::Defined(roles));
         }
 
         let quotas = Quotas::new(config.limits, connector.clone());
@@ -134,7 +134,7 @@ impl Guard {
 
     /// Takes over changed policies of projects.
     pub fn replace_projects(&self, projects: ProjectPolicies) {
-        self.connector.resources.set_custom_roles(CustomRoles::Defined(projects.custom_roles()));
+        self.connector.resources.policies.set_custom_roles(CustomRoles::Defined(projects.custom_roles()));
         self.quotas.set_overrides(&projects.quotas);
         *self.projects.write() = Arc::new(projects);
         // Resource policies were compiled with the previous roles.
@@ -266,7 +266,7 @@ impl Guard {
                 _ => remembered.generation,
             }
         };
-        let grants = match self.connector.resources.get_policy(resource).await {
+        let grants = match self.connector.resources.policies.get(resource).await {
             Ok((policy, _)) => Arc::new(Grants::compile(&policy.bindings, &self.projects.read().roles)),
             Err(ConnectorError::NotFound(_) | ConnectorError::Name(_)) => Arc::default(),
             Err(error) => return Err(error),

@@ -99,7 +99,7 @@ impl Guard {
         let mut records = Pages::new(self.connector.engine().as_ref(), Kind::Policy, prefix);
         while let Some(record) = records.next_record().await? {
             // The record alone could be left over from a deleted resource.
-            match self.connector.resources.get_policy(&record.name).await {
+            match self.connector.resources.policies.get(&record.name).await {
                 Ok((policy, _)) => policy.bindings.iter().for_each(|binding| add(RESOURCE_POLICY, &record.name, binding)),
                 Err(ConnectorError::NotFound(_)) => {}
                 Err(error) => return Err(error),

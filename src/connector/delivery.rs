@@ -32,15 +32,20 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{dead_letter::Forwarder, outage::OutageDetector, stream::Replacements, subscription_state::States};
 use super::{
-    ConnectorConfig, observer::Observer, peers::Peers, publish::Publisher, resources::Resources, supervisor::Supervisor,
-    transforms::Transforms,
+    ConnectorConfig, NodeContext, encryption::Encryption, observer::Observer, peers::Peers, publish::Publisher,
+    resources::Resources, secret::Keyring, supervisor::Supervisor, transforms::Transforms,
 };
-use crate::broker::Engine;
+use crate::{audit::AuditLog, broker::Engine, budget::Pools, telemetry::Tracer};
 
 /// What all deliveries of a node share. The state of each subscription is in its [`SubscriptionState`](subscription_state::SubscriptionState).
 pub(crate) struct Delivery {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
+    pools: Arc<Pools>,
+    tracer: Option<Arc<Tracer>>,
+    keyring: Arc<Keyring>,
+    encryption: Arc<Encryption>,
+    audit_log: AuditLog,
     resources: Arc<Resources>,
     /// Publishes dead letters and the entries of Redis streams.
     publisher: Arc<Publisher>,
@@ -62,6 +67,7 @@ pub(crate) struct Delivery {
 
 impl Delivery {
     pub(super) fn new(
+        node: &NodeContext,
         resources: Arc<Resources>,
         publisher: Arc<Publisher>,
         transforms: Arc<Transforms>,
@@ -70,9 +76,14 @@ impl Delivery {
         supervisor: &Supervisor,
     ) -> Self {
         Self {
-            broker: resources.broker.clone(),
-            options: resources.options.clone(),
-            replacements: Replacements::new(resources.broker.clone(), peers.clone()),
+            broker: node.broker.clone(),
+            options: node.options.clone(),
+            pools: node.pools.clone(),
+            tracer: node.tracer.clone(),
+            keyring: node.keyring.clone(),
+            encryption: node.encryption.clone(),
+            audit_log: node.audit_log.clone(),
+            replacements: Replacements::new(node.broker.clone(), peers.clone()),
             peers,
             resources,
             publisher,

@@ -23,9 +23,10 @@ use std::{sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use self::{causes::Cause, sample::Sampled};
-use super::{ConnectorConfig, operations::Operations, peers::Peers, resources::Resources};
+use super::{ConnectorConfig, NodeContext, encryption::Encryption, operations::Operations, peers::Peers, resources::Resources};
 pub(crate) use crate::connector::observer::protected::Reveal;
 use crate::{
+    audit::AuditLog,
     broker::{Engine, Kind, QueueStats},
     connector::{
         ConnectorError,
@@ -314,18 +315,28 @@ fn duration(ms: u64) -> String {
 pub(crate) struct Diagnostics {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
+    encryption: Arc<Encryption>,
+    audit_log: AuditLog,
     resources: Arc<Resources>,
     operations: Arc<Operations>,
     peers: Arc<Peers>,
 }
 
 impl Diagnostics {
-    pub(super) fn new(resources: Arc<Resources>, operations: Arc<Operations>, peers: Arc<Peers>) -> Self {
-        Self { broker: resources.broker.clone(), options: resources.options.clone(), resources, operations, peers }
+    pub(super) fn new(node: &NodeContext, resources: Arc<Resources>, operations: Arc<Operations>, peers: Arc<Peers>) -> Self {
+        Self {
+            broker: node.broker.clone(),
+            options: node.options.clone(),
+            encryption: node.encryption.clone(),
+            audit_log: node.audit_log.clone(),
+            resources,
+            operations,
+            peers,
+        }
     }
 
     pub(crate) async fn diagnose(&self, name: &SubscriptionName, reveal: Reveal) -> Result<Diagnosis, ConnectorError> {
-        let (stored, version) = self.resources.read_stored(name).await?;
+        let (stored, version) = self.resources.records.read_stored_subscription(name).await?;
         let (retention_ms, subscription) = (stored.retention_ms(), stored.subscription);
         let (connected, reports) = self.reports(&subscription).await?;
         let topic = self.resources.catalog.read::<StoredTopic>(Kind::Topic, subscription.topic.as_str()).await?;
@@ -342,7 +353,7 @@ impl Diagnostics {
         let facts = Facts {
             controls: Controls::of(&subscription.labels),
             is_topic_incomplete: topic.as_ref().is_some_and(|stored| stored.topic.labels.contains_key(INCOMPLETE_LABEL)),
-            topic_key: attached.map_or(KeyState::Plain, |stored| self.resources.encryption.state_of(&stored.key())),
+            topic_key: attached.map_or(KeyState::Plain, |stored| self.encryption.state_of(&stored.key())),
             topic: TopicState::of(&subscription, topic.as_ref().map(|stored| stored.topic.incarnation)),
             has_undo: !self.options.undo_window.is_zero(),
             dead_letter_topic: self.dead_letter_topic_of(&subscription).await?,
@@ -369,12 +380,12 @@ impl Diagnostics {
     }
 
     fn retains_audit_records(&self, name: &SubscriptionName) -> bool {
-        crate::audit::is_reserved(name.id()) && self.resources.audit_log.subscriptions().contains(name)
+        crate::audit::is_reserved(name.id()) && self.audit_log.subscriptions().contains(name)
     }
 
     /// Lists a subscription's consumers on all nodes.
     pub(crate) async fn consumers(&self, name: &SubscriptionName) -> Result<Consumers, ConnectorError> {
-        Ok(self.reports(&self.resources.read_subscription(name).await?.0).await?.0)
+        Ok(self.reports(&self.resources.records.read_subscription(name).await?.0).await?.0)
     }
 
     async fn reports(&self, subscription: &Subscription) -> Result<(Consumers, Vec<Report>), ConnectorError> {

@@ -56,10 +56,10 @@ impl Connector {
 
     async fn delete_resource(&self, kind: Kind, name: &str) -> Result<(), ConnectorError> {
         match kind {
-            Kind::Snapshot => self.resources.delete_snapshot(&Name::parse(name)?).await,
-            Kind::Subscription => self.resources.delete_subscription(&Name::parse(name)?).await,
-            Kind::Topic => self.resources.delete_topic(&Name::parse(name)?).await,
-            Kind::Schema => self.resources.delete_schema(&Name::parse(name)?).await,
+            Kind::Snapshot => self.resources.snapshots.delete(&Name::parse(name)?).await,
+            Kind::Subscription => self.resources.subscriptions.delete(&Name::parse(name)?).await,
+            Kind::Topic => self.resources.topics.delete(&Name::parse(name)?).await,
+            Kind::Schema => self.resources.schemas.delete(&Name::parse(name)?).await,
             _ => Ok(()),
         }
     }

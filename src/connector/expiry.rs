@@ -8,7 +8,7 @@ use std::{collections::HashSet, sync::Arc};
 use parking_lot::Mutex;
 
 use super::{
-    ConnectorConfig, ConnectorError,
+    ConnectorConfig, ConnectorError, NodeContext,
     cluster::membership::Membership,
     observer::Observer,
     peers::Peers,
@@ -36,10 +36,10 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    pub(super) fn new(resources: Arc<Resources>, peers: Arc<Peers>) -> Self {
+    pub(super) fn new(node: &NodeContext, resources: Arc<Resources>, peers: Arc<Peers>) -> Self {
         Self {
-            broker: resources.broker.clone(),
-            options: resources.options.clone(),
+            broker: node.broker.clone(),
+            options: node.options.clone(),
             resources,
             observer: peers.observer.clone(),
             membership: peers.membership.clone(),

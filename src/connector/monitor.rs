@@ -29,8 +29,8 @@ use self::{
     reports::{Batch, Reports},
 };
 use super::{
-    ConnectorError, cluster::membership::Membership, delivery::Delivery, expiry::Expiry, observer::Observer, peers::Peers,
-    resources::Resources, supervisor::Supervisor,
+    ConnectorConfig, ConnectorError, NodeContext, cluster::membership::Membership, delivery::Delivery, expiry::Expiry,
+    observer::Observer, peers::Peers, resources::Resources, supervisor::Supervisor,
 };
 use crate::{broker::Engine, util::supervision::supervise};
 
@@ -43,6 +43,7 @@ const MAX_BATCH_INTERVALS: u64 = 60;
 
 pub(crate) struct Monitor {
     broker: Arc<dyn Engine>,
+    options: Arc<ConnectorConfig>,
     resources: Arc<Resources>,
     expiry: Arc<Expiry>,
     delivery: Arc<Delivery>,
@@ -60,6 +61,7 @@ pub(crate) struct Monitor {
 
 impl Monitor {
     pub(super) fn new(
+        node: &NodeContext,
         resources: Arc<Resources>,
         expiry: Arc<Expiry>,
         delivery: Arc<Delivery>,
@@ -70,7 +72,8 @@ impl Monitor {
         let _ = peers.samples.set(history.clone());
 
         Self {
-            broker: resources.broker.clone(),
+            broker: node.broker.clone(),
+            options: node.options.clone(),
             inventory: Inventory::new(resources.clone(), delivery.clone()),
             resources,
             expiry,
@@ -142,7 +145,7 @@ impl Monitor {
                 continue;
             }
             // The emulator records its counts before its clock jumps.
-            let spread = if self.resources.options.emulator { 0 } else { MAX_BATCH_INTERVALS };
+            let spread = if self.options.emulator { 0 } else { MAX_BATCH_INTERVALS };
             let first = (previous + 1).clamp(last.saturating_sub(spread), last);
             previous = last;
             let batch = self.take_counts(first, last);

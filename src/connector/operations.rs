@@ -14,12 +14,18 @@ pub(crate) mod tail;
 
 use std::sync::Arc;
 
-use super::{ConnectorConfig, delivery::Delivery, observer::Observer, peers::Peers, publish::Publisher, resources::Resources};
-use crate::broker::Engine;
+use super::{
+    ConnectorConfig, NodeContext, delivery::Delivery, encryption::Encryption, observer::Observer, peers::Peers,
+    publish::Publisher, resources::Resources,
+};
+use crate::{audit::AuditLog, broker::Engine, budget::Pools};
 
 pub(crate) struct Operations {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
+    pools: Arc<Pools>,
+    encryption: Arc<Encryption>,
+    audit_log: AuditLog,
     resources: Arc<Resources>,
     publisher: Arc<Publisher>,
     delivery: Arc<Delivery>,
@@ -29,6 +35,7 @@ pub(crate) struct Operations {
 
 impl Operations {
     pub(super) fn new(
+        node: &NodeContext,
         resources: Arc<Resources>,
         publisher: Arc<Publisher>,
         delivery: Arc<Delivery>,
@@ -36,8 +43,11 @@ impl Operations {
         observer: Arc<Observer>,
     ) -> Self {
         Self {
-            broker: resources.broker.clone(),
-            options: resources.options.clone(),
+            broker: node.broker.clone(),
+            options: node.options.clone(),
+            pools: node.pools.clone(),
+            encryption: node.encryption.clone(),
+            audit_log: node.audit_log.clone(),
             resources,
             publisher,
             delivery,

@@ -26,7 +26,8 @@ pub(crate) use self::{
     request::{Destination, Duplicates, PublishRequest, check_encoded_size},
 };
 use super::{
-    ConnectorConfig, ConnectorError, TopicEntry, addressed,
+    ConnectorConfig, ConnectorError, NodeContext, TopicEntry, addressed,
+    encryption::Encryption,
     memory::reserve,
     observer::Observer,
     resources::{Resources, resolved::ResolvedTopic, undo},
@@ -36,13 +37,17 @@ use super::{
 };
 use crate::{
     broker::{Append, Engine, EngineError, QueueRef},
-    budget::Reservation,
+    budget::{Pools, Reservation},
     model::{EncodedMessage, SubscriptionName, labels::INCOMPLETE_LABEL, meter::add},
+    telemetry::Tracer,
 };
 
 pub(crate) struct Publisher {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
+    pools: Arc<Pools>,
+    tracer: Option<Arc<Tracer>>,
+    encryption: Arc<Encryption>,
     resources: Arc<Resources>,
     undo_cleanup: Arc<undo::Cleanup>,
     transforms: Arc<Transforms>,
@@ -65,14 +70,18 @@ struct Prepared {
 
 impl Publisher {
     pub(super) fn new(
+        node: &NodeContext,
         resources: Arc<Resources>,
         undo_cleanup: Arc<undo::Cleanup>,
         transforms: Arc<Transforms>,
         observer: Arc<Observer>,
     ) -> Self {
         Self {
-            broker: resources.broker.clone(),
-            options: resources.options.clone(),
+            broker: node.broker.clone(),
+            options: node.options.clone(),
+            pools: node.pools.clone(),
+            tracer: node.tracer.clone(),
+            encryption: node.encryption.clone(),
             resources,
             undo_cleanup,
             transforms,
@@ -84,7 +93,7 @@ impl Publisher {
     pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         if let Some(outbox) = self.broker.outbox() {
             let publisher = Arc::downgrade(self);
-            let pool = self.resources.pools.requests.clone();
+            let pool = self.pools.requests.clone();
             supervisor.spawn_service("outbox", move || outbox::run(publisher.clone(), outbox.clone(), pool.clone()));
         }
     }
@@ -110,7 +119,7 @@ impl Publisher {
         }
         .await;
         if let Some(span) = span {
-            observe::end_span(span, &published, self.resources.encryption.is_configured());
+            observe::end_span(span, &published, self.encryption.is_configured());
         }
         published
     }
@@ -135,8 +144,10 @@ impl Publisher {
             }
             match request.destination {
                 Destination::Topic(_) => {}
-                Destination::Subscription(name) => self.resources.forget_subscription(name),
-                Destination::Subscriptions(all) => all.iter().for_each(|one| self.resources.forget_subscription(&one.name)),
+                Destination::Subscription(name) => self.resources.catalog.forget_subscription(name.as_str()),
+                Destination::Subscriptions(all) => {
+                    all.iter().for_each(|one| self.resources.catalog.forget_subscription(one.name.as_str()))
+                }
             }
             retries.spend().await?;
             destination = self.resolve(request.destination).await?;
@@ -160,7 +171,7 @@ impl Publisher {
         let prepared = self.prepare(&destination.topic, messages.to_vec(), request.reservation).await;
         // Only an append makes the broker check that the topic and its schema are current.
         let appends = prepared.as_ref().is_ok_and(|prepared| !prepared.messages.is_empty());
-        if !appends && !self.resources.is_current(&destination.topic).await? {
+        if !appends && !self.resources.topic_schemas.is_current(&destination.topic).await? {
             return Ok(None);
         }
         let Prepared { messages, kept } = prepared?;
@@ -203,7 +214,7 @@ impl Publisher {
         let topic = &destination.topic.entry;
         let recipients = destination.recipients.as_deref();
         let encrypted;
-        let unique = if self.resources.encryption.may_apply_to(topic.key()) || matches!(request.messages, Messages::Accepted(_)) {
+        let unique = if self.encryption.may_apply_to(topic.key()) || matches!(request.messages, Messages::Accepted(_)) {
             let Some(stored) = Box::pin(self.encrypt(&destination.topic, unique, request.reservation)).await? else {
                 return Ok(None);
             };
@@ -291,7 +302,7 @@ impl Publisher {
     async fn resolve(&self, destination: Destination<'_>) -> Result<ResolvedDestination, ConnectorError> {
         match destination {
             Destination::Topic(name) => {
-                let topic = self.resources.resolve(self.resources.topic(name).await?).await?;
+                let topic = self.resources.topic_schemas.resolve(self.resources.topic(name).await?).await?;
                 Ok(ResolvedDestination { topic, recipients: None })
             }
             Destination::Subscription(name) => Box::pin(self.resolve_recipients(vec![(name, None)])).await,
@@ -316,7 +327,10 @@ impl Publisher {
         }
 
         let topic = shared.ok_or_else(|| ConnectorError::argument("recipients", "there are none"))?;
-        Ok(ResolvedDestination { topic: self.resources.resolve(topic).await?, recipients: Some(Box::new(recipients)) })
+        Ok(ResolvedDestination {
+            topic: self.resources.topic_schemas.resolve(topic).await?,
+            recipients: Some(Box::new(recipients)),
+        })
     }
 
     /// Either cached record may be stale, so a mismatch is checked again without the cache.

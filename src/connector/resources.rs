@@ -1,4 +1,22 @@
 //! Topics, subscriptions, snapshots, schemas and their policies: validation, storage and caching.
+//!
+//! Each part is a type whose fields are all that it uses. It holds only parts from the rows below its own:
+//!
+//! | Parts | Job |
+//! |---|---|
+//! | `Restorer` | Creates a resource again, from a backup or an undo record |
+//! | `Topics`, `Subscriptions`, `Snapshots`, `Schemas` | The API's requests |
+//! | `Undo` | Keeps what a request removes |
+//! | `Retention`, `SourceMoves` | Keep a subscription's record up to date with its topic and its seeks |
+//! | `Delays` | The record and the expiry of a subscription with delayed delivery |
+//! | `ExportChecks`, `DeadLetterTopics`, `TransformTrials` | Check exports and transforms |
+//! | `TopicSchemas` | Finds the schemas that topics and messages name |
+//! | `Auditor` | Completes audit records |
+//! | `Records` | Reads, writes and deletes the records of resources |
+//! | `Policies` | Access policies |
+//! | `Uses`, `Pager`, `Locales` | The last use of a subscription, lists in pages, and the locales in transforms |
+//! | `Checkpoints`, `ExportStatuses` | The progress of partial restores, and the faults of exports |
+//! | `Catalog` | The cache |
 
 pub(crate) mod archived;
 mod audit;
@@ -16,6 +34,7 @@ mod locales;
 mod mask;
 pub(super) mod placement;
 pub(crate) mod policies;
+mod records;
 pub(super) mod redis_stream;
 pub(super) mod resolved;
 pub(super) mod route;
@@ -23,35 +42,43 @@ pub mod schemas;
 pub(crate) mod snapshots;
 mod spelling;
 pub(super) mod subscriptions;
-mod survivors;
 pub(crate) mod topics;
 mod transforms;
 pub(crate) mod undo;
 mod uses;
 pub(crate) mod validate;
 
-use std::sync::{Arc, atomic::AtomicBool};
-
-use parking_lot::Mutex;
+use std::sync::Arc;
 
 use self::{
+    archived::Restorer,
+    audit::Auditor,
     catalog::{Catalog, SubscriptionEntry, TopicEntry},
     checkpoints::Checkpoints,
-    delay::{Delays, expiry_requests::ExpiryRequests},
+    dead_letter_topics::DeadLetterTopics,
+    delay::Delays,
     export_status::ExportStatuses,
-    policies::CustomRoles,
-    subscriptions::export::Destinations,
+    listing::Pager,
+    locales::Locales,
+    policies::Policies,
+    records::Records,
+    schemas::{Schemas, TopicSchemas},
+    snapshots::Snapshots,
+    subscriptions::{
+        Subscriptions,
+        export::{Destinations, ExportChecks},
+        retention::Retention,
+        sources::SourceMoves,
+    },
+    topics::Topics,
+    transforms::TransformTrials,
+    undo::Undo,
+    uses::Uses,
 };
-use super::{
-    ConnectorConfig, ConnectorError, NodeParts, encryption::Encryption, observer::Observer, secret::Keyring,
-    supervisor::Supervisor, transforms::Transforms,
-};
+use super::{ConnectorError, NodeContext, observer::Observer, supervisor::Supervisor, transforms::Transforms};
 use crate::{
-    audit::AuditLog,
     broker::{Engine, Kind},
-    budget::Pools,
     model::{SubscriptionName, TopicName},
-    telemetry::Tracer,
 };
 
 /// Fails if the caller has based a change on another version of its record.
@@ -59,60 +86,178 @@ fn check_version(expected: Option<u64>, found: u64) -> Result<(), ConnectorError
     if expected.is_none_or(|expected| expected == found) { Ok(()) } else { Err(ConnectorError::Contended) }
 }
 
-/// Creates, reads, changes and deletes resources, and caches them for publishing and delivery.
+/// Holds the parts, and looks topics and subscriptions up for publishing and delivery.
 pub(crate) struct Resources {
     pub broker: Arc<dyn Engine>,
-    pub(super) options: Arc<ConnectorConfig>,
-    pub(super) pools: Arc<Pools>,
-    pub(super) tracer: Option<Arc<Tracer>>,
-    pub(super) keyring: Arc<Keyring>,
-    pub(super) encryption: Arc<Encryption>,
     pub(super) catalog: Arc<Catalog>,
     pub checkpoints: Checkpoints,
-    pub export_statuses: ExportStatuses,
-    transforms: Arc<Transforms>,
-    treats_functions_as_stored: AtomicBool,
-    observer: Arc<Observer>,
-    custom_roles: Mutex<CustomRoles>,
-    pub(super) expiry_requests: ExpiryRequests,
-    pub(super) audit_log: AuditLog,
-    destinations: Option<Arc<dyn Destinations>>,
+    pub export_statuses: Arc<ExportStatuses>,
+    pub uses: Arc<Uses>,
+    pub policies: Arc<Policies>,
+    pub records: Arc<Records>,
+    pub auditor: Arc<Auditor>,
+    pub locales: Arc<Locales>,
+    pub transform_trials: TransformTrials,
+    pub topic_schemas: Arc<TopicSchemas>,
+    pub export_checks: Arc<ExportChecks>,
+    pub delays: Arc<Delays>,
+    pub retention: Arc<Retention>,
+    pub source_moves: SourceMoves,
+    pub undo: Arc<Undo>,
+    pub schemas: Schemas,
+    pub snapshots: Snapshots,
+    pub topics: Arc<Topics>,
+    pub subscriptions: Arc<Subscriptions>,
+    pub restorer: Restorer,
 }
 
 impl Resources {
     pub(super) fn new(
-        broker: Arc<dyn Engine>,
-        options: Arc<ConnectorConfig>,
-        parts: NodeParts,
-        keyring: Arc<Keyring>,
-        encryption: Arc<Encryption>,
+        node: &NodeContext,
         transforms: Arc<Transforms>,
         observer: Arc<Observer>,
+        destinations: Option<Arc<dyn Destinations>>,
     ) -> Self {
+        let NodeContext { broker, options, pools, keyring, encryption, audit_log, .. } = node;
         let catalog = Arc::new(Catalog::new(broker.clone()));
-        Self {
-            checkpoints: Checkpoints::new(broker.clone()),
-            export_statuses: ExportStatuses::new(broker.clone(), catalog.clone(), parts.destinations.is_some()),
-            catalog,
-            broker,
-            options,
-            pools: parts.pools,
-            tracer: parts.tracer,
-            keyring,
-            encryption,
-            transforms,
-            treats_functions_as_stored: AtomicBool::new(false),
-            observer,
-            custom_roles: Mutex::new(CustomRoles::Defined(Default::default())),
-            expiry_requests: Default::default(),
-            audit_log: parts.audit_log,
-            destinations: parts.destinations,
-        }
-    }
+        let checkpoints = Checkpoints::new(broker.clone());
+        let export_statuses = Arc::new(ExportStatuses::new(broker.clone(), catalog.clone(), destinations.is_some()));
+        let pager = Arc::new(Pager { broker: broker.clone(), keyring: keyring.clone() });
+        let uses = Arc::new(Uses { broker: broker.clone(), observer });
+        let policies = Arc::new(Policies::new(broker.clone()));
+        let records = Arc::new(Records {
+            broker: broker.clone(),
+            catalog: catalog.clone(),
+            uses: uses.clone(),
+            policies: policies.clone(),
+        });
+        let auditor = Arc::new(Auditor { audit_log: audit_log.clone(), catalog: catalog.clone(), records: records.clone() });
 
-    /// The operations on subscriptions with delayed delivery.
-    pub(super) fn delays(&self) -> Delays<'_> {
-        Delays::new(self)
+        let locales = Arc::new(Locales::new(broker.clone()));
+        let transform_trials = TransformTrials {
+            options: options.clone(),
+            transforms: transforms.clone(),
+            catalog: catalog.clone(),
+            locales: locales.clone(),
+        };
+        let dead_letter_topics =
+            Arc::new(DeadLetterTopics { broker: broker.clone(), options: options.clone(), records: records.clone() });
+        let topic_schemas = Arc::new(TopicSchemas {
+            broker: broker.clone(),
+            pools: pools.clone(),
+            catalog: catalog.clone(),
+            records: records.clone(),
+        });
+        let export_checks = Arc::new(ExportChecks {
+            broker: broker.clone(),
+            options: options.clone(),
+            pools: pools.clone(),
+            destinations,
+            export_statuses: export_statuses.clone(),
+            records: records.clone(),
+            topic_schemas: topic_schemas.clone(),
+        });
+
+        let delays = Arc::new(Delays {
+            broker: broker.clone(),
+            pools: pools.clone(),
+            catalog: catalog.clone(),
+            expiry_requests: Default::default(),
+            records: records.clone(),
+        });
+        let retention = Arc::new(Retention { broker: broker.clone(), records: records.clone(), delays: delays.clone() });
+        let source_moves = SourceMoves { broker: broker.clone(), records: records.clone() };
+        let undo = Arc::new(Undo {
+            broker: broker.clone(),
+            window: options.undo_window,
+            audit_log: audit_log.clone(),
+            catalog: catalog.clone(),
+            policies: policies.clone(),
+            records: records.clone(),
+        });
+
+        let schemas = Schemas {
+            broker: broker.clone(),
+            pools: pools.clone(),
+            catalog: catalog.clone(),
+            pager: pager.clone(),
+            records: records.clone(),
+            topic_schemas: topic_schemas.clone(),
+            undo: undo.clone(),
+        };
+        let snapshots = Snapshots {
+            broker: broker.clone(),
+            options: options.clone(),
+            pools: pools.clone(),
+            catalog: catalog.clone(),
+            pager: pager.clone(),
+            records: records.clone(),
+            auditor: auditor.clone(),
+        };
+        let topics = Arc::new(Topics {
+            broker: broker.clone(),
+            options: options.clone(),
+            encryption: encryption.clone(),
+            transforms: transforms.clone(),
+            catalog: catalog.clone(),
+            pager: pager.clone(),
+            records: records.clone(),
+            locales: locales.clone(),
+            dead_letter_topics: dead_letter_topics.clone(),
+            topic_schemas: topic_schemas.clone(),
+            retention: retention.clone(),
+            undo: undo.clone(),
+        });
+        let subscriptions = Arc::new(Subscriptions {
+            options: options.clone(),
+            transforms: transforms.clone(),
+            catalog: catalog.clone(),
+            export_statuses: export_statuses.clone(),
+            pager: pager.clone(),
+            uses: uses.clone(),
+            records: records.clone(),
+            locales: locales.clone(),
+            dead_letter_topics: dead_letter_topics.clone(),
+            export_checks: export_checks.clone(),
+            delays: delays.clone(),
+            retention: retention.clone(),
+            undo: undo.clone(),
+        });
+        let restorer = Restorer {
+            broker: broker.clone(),
+            options: options.clone(),
+            catalog: catalog.clone(),
+            uses: uses.clone(),
+            policies: policies.clone(),
+            records: records.clone(),
+            topic_schemas: topic_schemas.clone(),
+            retention: retention.clone(),
+            subscriptions: subscriptions.clone(),
+        };
+
+        Self {
+            broker: broker.clone(),
+            catalog,
+            checkpoints,
+            export_statuses,
+            uses,
+            policies,
+            records,
+            auditor,
+            locales,
+            transform_trials,
+            topic_schemas,
+            export_checks,
+            delays,
+            retention,
+            source_moves,
+            undo,
+            schemas,
+            snapshots,
+            topics,
+            subscriptions,
+            restorer,
+        }
     }
 
     /// Starts following the broker's events.
@@ -131,12 +276,6 @@ impl Resources {
         self.catalog.subscription(name).await?.ok_or_else(|| ConnectorError::not_found(name))
     }
 
-    /// Forgets what is remembered of a subscription, so that the next look-up reads its record. To be called when the broker
-    /// answers that the queue is gone.
-    pub fn forget_subscription(&self, name: &SubscriptionName) {
-        self.catalog.forget_subscription(name.as_str());
-    }
-
     /// To be called when the broker answers that it knows of a later record than this entry's. It is forgotten, unless the
     /// store lost the later record: then the entry is the latest there is, and its holder may ask again.
     pub async fn outdated(&self, entry: &SubscriptionEntry) -> Result<(), ConnectorError> {
@@ -144,7 +283,7 @@ impl Resources {
         if self.catalog.version(Kind::Subscription, name.as_str()).await? == Some(entry.version) {
             entry.set_latest();
         } else {
-            self.forget_subscription(name);
+            self.catalog.forget_subscription(name.as_str());
         }
         Ok(())
     }
@@ -157,7 +296,7 @@ impl Resources {
         {
             return Ok(entry);
         }
-        self.forget_subscription(name);
+        self.catalog.forget_subscription(name.as_str());
         self.subscription(name).await
     }
 }

@@ -23,15 +23,18 @@ use tokio_util::sync::CancellationToken;
 
 use self::{mapping::Mapping, rows::blame::History, sink::Exporter};
 use crate::{
-    broker::{Findings, Kind, Leased, Outcome, Record},
+    broker::{Engine, Findings, Kind, Leased, Outcome, Record},
     budget::Pools,
     connector::{
         Connector, Stored,
         catalog::queue_ref,
         export::Destinations,
         record,
-        resources::{Resources, export_status::Status},
-        schemas::export::{SchemaLookup, TopicSchema},
+        resources::export_status::Status,
+        schemas::{
+            TopicSchemas,
+            export::{SchemaLookup, TopicSchema},
+        },
         supervisor::{Placement, Role},
     },
     model::{
@@ -59,7 +62,8 @@ pub(crate) struct Exports {
 #[derive(Clone, Copy)]
 struct Job<'a> {
     exports: &'a Exports,
-    resources: &'a Resources,
+    broker: &'a dyn Engine,
+    schemas: &'a TopicSchemas,
     pools: &'a Pools,
     subscription: &'a Subscription,
     export: &'a Export,
@@ -106,10 +110,17 @@ impl Exports {
 
 #[async_trait]
 impl Destinations for Exports {
-    async fn check(&self, resources: &Resources, pools: &Pools, stored: &Stored, is_new: bool) -> Result<Status, Fault> {
+    async fn check(
+        &self,
+        broker: &dyn Engine,
+        schemas: &TopicSchemas,
+        pools: &Pools,
+        stored: &Stored,
+        is_new: bool,
+    ) -> Result<Status, Fault> {
         let Stored { subscription, export, .. } = stored;
         let stop = CancellationToken::new();
-        let job = Job { exports: self, resources, pools, subscription, export, stop: &stop };
+        let job = Job { exports: self, broker, schemas, pools, subscription, export, stop: &stop };
         if self.is_started.load(Relaxed) {
             return job.check(&mut History::default(), is_new).await.map(|()| Status::default());
         }
@@ -150,7 +161,7 @@ impl Job<'_> {
     }
 
     async fn find_schema(self, messages: &[Leased]) -> Result<SchemaLookup, Fault> {
-        let found = self.resources.topic_schema(self.subscription, messages).await;
+        let found = self.schemas.of_subscription(self.subscription, messages).await;
         found.map_err(|error| FaultKind::Unavailable.because(format!("cannot read the topic's schema: {error}")))
     }
 
@@ -169,7 +180,7 @@ impl Job<'_> {
     /// Whether the broker confirms that a message is still leased. A seek ends every lease, so the message that was leased first
     /// stands for those after it.
     async fn is_leased(self, leased: &Leased) -> bool {
-        let outcomes = self.resources.broker.ack_order(&queue_ref(self.subscription), &[leased.token]).await;
+        let outcomes = self.broker.ack_order(&queue_ref(self.subscription), &[leased.token]).await;
         outcomes.is_ok_and(|outcomes| !outcomes.contains(&Outcome::Invalid))
     }
 

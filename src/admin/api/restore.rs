@@ -54,7 +54,7 @@ async fn run(admin: &Admin, caller: &Authorized, step: Step, messages: &[Encoded
     let resources = &caller.connector.resources;
     if let Step::Finish(claim) = &step {
         let restored = &claim.checkpoint.progress.restored;
-        resources.note_return(|change| restored.get(&change.resource_incarnation).is_some_and(|count| *count > 0)).await;
+        resources.undo.note_return(|change| restored.get(&change.resource_incarnation).is_some_and(|count| *count > 0)).await;
     }
 
     Ok(match step {
@@ -64,7 +64,7 @@ async fn run(admin: &Admin, caller: &Authorized, step: Step, messages: &[Encoded
         Step::Check(needs) => json!(exceeded_limits(admin, &caller.connector, &caller.access, needs).await?),
         Step::Claim { run, targets, planned } => json!(resources.checkpoints.claim(run, targets, planned).await?),
         Step::Create { resource, policy, former } => json!(create(admin, caller, resource, policy, former).await?),
-        Step::Complete(topic) => resources.complete_topic(&topic, BY_RESTORE).await.map(|()| Value::Null)?,
+        Step::Complete(topic) => resources.topics.complete(&topic, BY_RESTORE).await.map(|()| Value::Null)?,
         Step::Store { claim, recipients } => json!(store(caller, claim, &recipients, messages).await?),
         Step::Finish(claim) => resources.checkpoints.finish(claim).await.map(|()| Value::Null)?,
     })
@@ -114,5 +114,5 @@ async fn create(
     let pending = caller.audit((method, ACTION), resource.name());
     let has_grants = policy.as_ref().is_some_and(|policy| !policy.bindings.is_empty());
     let outcome = if has_grants { "restored with its IAM policy" } else { "restored" };
-    finish(pending, caller.connector.resources.recreate(resource, policy, former).await, |_| outcome.to_owned())
+    finish(pending, caller.connector.resources.restorer.recreate(resource, policy, former).await, |_| outcome.to_owned())
 }

@@ -25,7 +25,7 @@ pub(super) async fn diagnosis(
     Path((project, id)): Path<(String, String)>,
 ) -> Result<Sorted<TopicDiagnosis>, ApiError> {
     let name = TopicName::new(&project, &id)?;
-    let (stored, _) = connector.resources.read_stored_topic(&name).await?;
+    let (stored, _) = connector.resources.records.read_stored_topic(&name).await?;
     let forecast = connector.expiry.forecast_expiry(&stored).await?;
 
     let mut findings = topic::findings(&stored, &connector.encryption);

@@ -77,7 +77,7 @@ impl Actions {
     /// Empty forms for the resource `name`.
     pub async fn of(context: &Context, name: &str, generation: String) -> Self {
         let collection = name.split('/').nth(2).unwrap_or_default();
-        let is_kept = matches!(collection, "topics" | "subscriptions") && context.connector.resources.undo_window_ms() > 0;
+        let is_kept = matches!(collection, "topics" | "subscriptions") && context.connector.resources.undo.window_ms() > 0;
         let final_reason = if is_kept && context.operator.is_some() { final_reason(context, name).await } else { None };
 
         Self {

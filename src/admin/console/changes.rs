@@ -51,7 +51,7 @@ pub async fn change<T: Into<Done>>(
     back: String,
     work: impl Future<Output = Result<T, Failure>> + Send,
 ) -> Result<Response, Failure> {
-    let pending = context.admin.audit_log().begin(context.connector.resources.with_backlog(record).await);
+    let pending = context.admin.audit_log().begin(context.connector.resources.auditor.with_backlog(record).await);
     let outcome = acting(&pending.record, work).await;
     let done = audited(pending, outcome.map(Into::into))?;
     Ok(respond(context, done.text, &back))
@@ -143,7 +143,7 @@ async fn set_paused(context: &Context, name: &SubscriptionName, is_paused: bool)
 
     let record = context.record((method::UPDATE_SUBSCRIPTION, action), name.as_str()).with_fields(&["labels".into()]);
     change(context, record, names::path_of("subscriptions", name.as_str()), async {
-        context.connector.resources.set_paused(name, is_paused).await?;
+        context.connector.resources.subscriptions.set_paused(name, is_paused).await?;
         context.connector.monitor.inventory.invalidate(Kind::Subscription, name.as_str()).await;
         Ok(format!("The subscription was {action}d."))
     })

@@ -40,7 +40,7 @@ impl Admin {
             section,
             has_activity: operator.is_some() && self.audit_log().topic().is_some(),
             has_sessions: self.console.sign_on.is_some() && operator.as_ref().is_some_and(|user| user.access.sees_installation()),
-            has_undo: operator.is_some() && self.connector().is_some_and(|connector| connector.resources.undo_window_ms() > 0),
+            has_undo: operator.is_some() && self.connector().is_some_and(|connector| connector.resources.undo.window_ms() > 0),
             operator,
             has_sign_in: self.console.sign_on.is_some() || self.console.operators.as_ref().is_some_and(Operators::has_password),
         }

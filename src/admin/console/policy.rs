@@ -31,7 +31,7 @@ pub fn route(collection: &'static str) -> MethodRouter<Arc<Admin>> {
 /// Only operators may see a policy, because it names people and accounts.
 async fn page(collection: &'static str, Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     context.require_operator()?;
-    let (policy, _) = context.connector.resources.get_policy(&format!("projects/{project}/{collection}/{id}")).await?;
+    let (policy, _) = context.connector.resources.policies.get(&format!("projects/{project}/{collection}/{id}")).await?;
     let page = Page {
         frame: context.frame(collection, format!("IAM policy of {id}")),
         resource: Resource::new(collection, &project, &id, "/policy"),

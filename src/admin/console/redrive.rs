@@ -187,7 +187,7 @@ async fn confirm(
     let present_ms = context.connector.engine().now_ms() + CLOCK_MARGIN_MS;
     let mut unsearched = None;
     let (count, cutoff_ms, matches) = match form.scope.as_str() {
-        "all" => (context.connector.resources.backlog(name).await?.undelivered_messages, present_ms, String::new()),
+        "all" => (context.connector.resources.records.backlog(name).await?.undelivered_messages, present_ms, String::new()),
         "selected" => (form.selected.len() as u64, present_ms, String::new()),
         _ => {
             let matches = Matches::default().count(context, name, selector, COUNT_TIME).await?;

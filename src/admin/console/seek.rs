@@ -84,12 +84,12 @@ async fn question(context: &Context, name: &SubscriptionName) -> Result<Option<R
     let Ok(to) = destination(context, name).await else { return Ok(None) };
 
     let resources = &context.connector.resources;
-    let subscription = resources.read_stored(name).await?.0.subscription;
+    let subscription = resources.records.read_stored_subscription(name).await?.0.subscription;
     let (snapshot, replays, answer) = match to {
         SeekTo::Snapshot(snapshot) => {
             let snapshot = SnapshotName::parse(&snapshot)?;
             let (stored, _) =
-                resources.read_stored_snapshot(&snapshot).await.map_err(|error| explain_seek(error, name, snapshot.id()))?;
+                resources.snapshots.read_stored(&snapshot).await.map_err(|error| explain_seek(error, name, snapshot.id()))?;
             if stored.snapshot.topic_incarnation != subscription.topic_incarnation {
                 return Ok(None);
             }
@@ -139,7 +139,7 @@ async fn is_replay(context: &Context, subscription: &Subscription, time: Span) -
 async fn describe_foreign(context: &Context, name: &SubscriptionName, stored: &StoredSnapshot) -> Result<Vec<String>, Problem> {
     context.inventory().await?;
     let source = snapshots::source_of(context, stored).map_or_else(|| "another subscription".into(), |source| source.to_string());
-    let backlog = context.connector.resources.backlog(name).await?.undelivered_messages;
+    let backlog = context.connector.resources.records.backlog(name).await?.undelivered_messages;
     let (id, backlog) = (name.id(), format::count(backlog, "unacknowledged message"));
 
     Ok(vec![
@@ -207,7 +207,7 @@ pub async fn snapshot(Path((project, id)): ResourcePath, context: Context) -> Re
         let _creating = context.requester()?.admit(&Requirements::create_snapshot(&full, name.as_str())).await?;
 
         let draft = SnapshotDraft { name: full, ..SnapshotDraft::default() };
-        let view = context.connector.resources.create_snapshot(draft, &name).await.map_err(|error| match &error {
+        let view = context.connector.resources.snapshots.create(draft, &name).await.map_err(|error| match &error {
             ConnectorError::Exists(id) => {
                 let why = format!("the snapshot {id} already exists");
                 Problem::from(error).reworded("snapshot", "Name", &why)

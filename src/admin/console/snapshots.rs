@@ -91,7 +91,7 @@ pub async fn delete(Path((project, id)): ResourcePath, context: Context) -> Resu
 
     let delete = async {
         confirmed(&context)?;
-        context.connector.resources.delete_snapshot(&name).await.map_err(|error| match error {
+        context.connector.resources.snapshots.delete(&name).await.map_err(|error| match error {
             ConnectorError::NotFound(_) => Failure::new(StatusCode::NOT_FOUND, format!("There is no snapshot {name}.")),
             error => error.into(),
         })?;

@@ -79,7 +79,7 @@ struct ConsumerRow {
 pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let connector = &context.connector;
     let name = SubscriptionName::new(&project, &id)?;
-    let stored @ Stored { subscription, export, .. } = &connector.resources.read_stored(&name).await?.0;
+    let stored @ Stored { subscription, export, .. } = &connector.resources.records.read_stored_subscription(&name).await?.0;
     let item = Item::new(stored);
     let (survey, diagnosis, totals) = tokio::join!(
         context.survey(),

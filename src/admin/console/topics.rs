@@ -151,7 +151,7 @@ struct Page {
 /// One topic.
 pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result<Response, Failure> {
     let name = TopicName::new(&project, &id)?;
-    let view = context.connector.resources.get_topic(&name).await?;
+    let view = context.connector.resources.topics.get(&name).await?;
     let topic = &view.topic;
     let resource = Resource::new("topics", &project, &id, "");
     let (survey, totals) = tokio::join!(context.survey(), context.connector.operations.topic_totals(&name));
@@ -160,7 +160,7 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
     let mut attached =
         context.subscriptions(|item| item.summary.topic_incarnation == topic.incarnation && !item.summary.is_detached);
     let subscriptions = attached.len();
-    let (stored, _) = context.connector.resources.read_stored_topic(&name).await?;
+    let (stored, _) = context.connector.resources.records.read_stored_topic(&name).await?;
     let findings = keys::of_topic(&context, &stored, &survey, &attached);
     let states = StateFilter::apply(&context, &resource.path, &survey, &mut attached)?;
     let table = subscription_table::table(&context, &resource.path, &context.request.query, &survey, attached).await;

@@ -96,7 +96,7 @@ fn summarize(outcome: &Outcome) -> String {
 
 /// The address of the plan for a change of a resource that was made at `since_ms` or later, if the user can undo one.
 pub async fn find_link(context: &Context, name: &str, since_ms: u64) -> Option<String> {
-    if context.connector.resources.undo_window_ms() == 0 {
+    if context.connector.resources.undo.window_ms() == 0 {
         return None;
     }
 

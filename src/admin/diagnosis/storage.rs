@@ -66,7 +66,7 @@ async fn may_be_needed(connector: &Connector, holder: &Holder) -> bool {
     }
 
     let Ok(name) = SubscriptionName::parse(&holder.name) else { return true };
-    let found = connector.resources.read_stored(&name).await;
+    let found = connector.resources.records.read_stored_subscription(&name).await;
     found.ok().is_none_or(|(stored, _)| Controls::of(&stored.subscription.labels).is_paused)
 }
 

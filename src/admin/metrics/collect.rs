@@ -91,7 +91,7 @@ impl Admin {
             let guarantee = connector.engine().guarantee();
             one(text, &families::DURABILITY_FSYNC, &[], f64::from(u8::from(guarantee.fsync)));
             one(text, &families::DURABILITY_REPLICAS, &[], f64::from(guarantee.replicas));
-            one(text, &families::DURABILITY_RISKS, &[], connector.resources.durability_risks().len() as f64);
+            one(text, &families::DURABILITY_RISKS, &[], connector.resources.export_checks.durability_risks().len() as f64);
             broker_metrics(text, &connector.engine().metrics());
             // A broker that is away shows in `landline_ready`; the rest is still worth having.
             if let Err(error) = resources(text, connector).await {

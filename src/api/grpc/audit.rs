@@ -72,8 +72,8 @@ impl Gate {
     ) -> Result<Response<R>, Status> {
         let connector = &self.guard().connector;
         let resources = &connector.resources;
-        let was_paused = resources.is_paused_before(&record).await;
-        let mut pending = connector.audit_log().begin(resources.with_backlog(record).await);
+        let was_paused = resources.auditor.is_paused_before(&record).await;
+        let mut pending = connector.audit_log().begin(resources.auditor.with_backlog(record).await);
         let result = serving(Some(pending.record.method), acting(&pending.record, work)).await;
 
         if let Some(name) = result.as_ref().ok().and_then(|response| response.get_ref().name()) {

@@ -41,7 +41,7 @@ impl IamPolicyService {
             return record;
         };
         let before =
-            self.connector.resources.get_policy(&request.resource).await.map(|(policy, _)| policy.bindings).unwrap_or_default();
+            self.connector.resources.policies.get(&request.resource).await.map(|(policy, _)| policy.bindings).unwrap_or_default();
 
         let resource = request.resource.as_str();
         record.with_grants(
@@ -95,7 +95,7 @@ impl IamPolicy for IamPolicyService {
             let policy = request.policy.ok_or_else(|| ConnectorError::argument("policy", "it must be set"));
             let (policy, etag) = policy.and_then(from_proto).map_err(status_of)?;
             let policy = sets_bindings.then_some(policy);
-            let stored = self.connector.resources.set_policy(&request.resource, policy, &etag).await.map_err(status_of)?;
+            let stored = self.connector.resources.policies.set(&request.resource, policy, &etag).await.map_err(status_of)?;
             self.gate.policy_changed(&request.resource);
             Ok(Response::new(to_proto(stored)))
         };
@@ -104,7 +104,7 @@ impl IamPolicy for IamPolicyService {
 
     async fn get_iam_policy(&self, request: Request<GetIamPolicyRequest>) -> Result<Response<Policy>, Status> {
         let request = self.gate.admit(request).await?.0;
-        let stored = self.connector.resources.get_policy(&request.get_ref().resource).await.map_err(status_of)?;
+        let stored = self.connector.resources.policies.get(&request.get_ref().resource).await.map_err(status_of)?;
         Ok(Response::new(to_proto(stored)))
     }
 
@@ -115,7 +115,7 @@ impl IamPolicy for IamPolicyService {
         let TestIamPermissionsRequest { resource, permissions } = request.get_ref().clone();
 
         // Google's reference promises an empty list for a missing resource, but its service returns NOT_FOUND. Controllers rely on that.
-        let permissions = match self.connector.resources.check_permission_test(&resource, &permissions).await {
+        let permissions = match self.connector.resources.policies.check_permission_test(&resource, &permissions).await {
             Ok(()) => self.gate.held(&request, &resource, permissions).await?,
             Err(ConnectorError::NotFound(_)) if self.gate.is_outsider(&request, &resource).await? => Vec::new(),
             Err(error) => return Err(status_of(error)),

@@ -62,7 +62,7 @@ impl Publisher for PublisherService {
 
         let required = Requirements::create_topic(&draft);
         let work = async {
-            let creation = self.connector.resources.create_topic(draft);
+            let creation = self.connector.resources.topics.create(draft);
             let topic = accepting_unknown_keys(self.gate.task.is_some(), creation).await.map_err(status_of)?;
             Ok(Response::new(convert::topic(topic)))
         };
@@ -111,7 +111,7 @@ impl Publisher for PublisherService {
     async fn get_topic(&self, request: Request<pb::GetTopicRequest>) -> Result<Response<pb::Topic>, Status> {
         let request = self.gate.admit(request).await?.0;
         let name = convert::name(&request.get_ref().topic)?;
-        let topic = self.connector.resources.get_topic(&name).await.map_err(status_of)?;
+        let topic = self.connector.resources.topics.get(&name).await.map_err(status_of)?;
         Ok(Response::new(convert::topic(topic)))
     }
 
@@ -119,7 +119,7 @@ impl Publisher for PublisherService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListTopicsRequest { project, page_size, page_token } = request.into_inner();
         let page =
-            self.connector.resources.list_topics(&project, &convert::page(page_size, page_token)).await.map_err(status_of)?;
+            self.connector.resources.topics.list(&project, &convert::page(page_size, page_token)).await.map_err(status_of)?;
         let topics = page.items.into_iter().map(convert::topic).collect();
         Ok(Response::new(pb::ListTopicsResponse { topics, next_page_token: page.next_token }))
     }
@@ -131,7 +131,7 @@ impl Publisher for PublisherService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListTopicSubscriptionsRequest { topic, page_size, page_token } = request.into_inner();
         let (topic, page) = (convert::name(&topic)?, convert::page(page_size, page_token));
-        let page = self.connector.resources.list_topic_subscriptions(&topic, &page).await.map_err(status_of)?;
+        let page = self.connector.resources.topics.list_subscriptions(&topic, &page).await.map_err(status_of)?;
         Ok(Response::new(pb::ListTopicSubscriptionsResponse { subscriptions: page.items, next_page_token: page.next_token }))
     }
 
@@ -142,7 +142,7 @@ impl Publisher for PublisherService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListTopicSnapshotsRequest { topic, page_size, page_token } = request.get_ref().clone();
         let (topic, page) = (convert::name(&topic)?, convert::page(page_size, page_token));
-        let page = self.connector.resources.list_topic_snapshots(&topic, &page).await.map_err(status_of)?;
+        let page = self.connector.resources.topics.list_snapshots(&topic, &page).await.map_err(status_of)?;
         let snapshots = self.gate.visible(&request, topic.as_str(), Permission::SnapshotsGet, page.items).await;
         Ok(Response::new(pb::ListTopicSnapshotsResponse { snapshots, next_page_token: page.next_token }))
     }
@@ -150,7 +150,7 @@ impl Publisher for PublisherService {
     async fn delete_topic(&self, request: Request<pb::DeleteTopicRequest>) -> Result<Response<()>, Status> {
         let work = |request: Request<pb::DeleteTopicRequest>| async move {
             let name = convert::name(&request.get_ref().topic)?;
-            self.connector.resources.delete_topic(&name).await.map_err(status_of)?;
+            self.connector.resources.topics.delete(&name).await.map_err(status_of)?;
             Ok(Response::new(()))
         };
         self.gate.change(request, work).await
@@ -167,7 +167,7 @@ impl Publisher for PublisherService {
         self.gate.admit_detach(&request, Detach { subscription, topic }).await?;
 
         let work = async {
-            self.connector.resources.detach_subscription(&name).await.map_err(status_of)?;
+            self.connector.resources.subscriptions.detach(&name).await.map_err(status_of)?;
             Ok(Response::new(pb::DetachSubscriptionResponse {}))
         };
         self.gate.audited(self.gate.record_of(&request), work).await

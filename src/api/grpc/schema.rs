@@ -46,7 +46,7 @@ impl schema_service_server::SchemaService for SchemaService {
         let required = Requirements::create(Kind::Schema, &parent);
         let work = async {
             let draft = convert::definition_draft(schema.unwrap_or_default());
-            respond(self.connector.resources.create_schema(&parent, &schema_id, draft).await, convert::schema)
+            respond(self.connector.resources.schemas.create(&parent, &schema_id, draft).await, convert::schema)
         };
         self.gate.change_requiring(required, &caller, record, work).await
     }
@@ -54,7 +54,7 @@ impl schema_service_server::SchemaService for SchemaService {
     async fn get_schema(&self, request: Request<pb::GetSchemaRequest>) -> Answer<pb::Schema> {
         let request = self.gate.admit(request).await?.0;
         let pb::GetSchemaRequest { name, view } = request.into_inner();
-        let found = self.connector.resources.get_schema(&name, convert::detail(view, Detail::Full)).await;
+        let found = self.connector.resources.schemas.get(&name, convert::detail(view, Detail::Full)).await;
         let names_revision = matches!(split_revision_name(&name), Ok((_, Some(_))));
         respond(found, if names_revision { convert::schema_revision } else { convert::schema })
     }
@@ -63,7 +63,7 @@ impl schema_service_server::SchemaService for SchemaService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListSchemasRequest { parent, view, page_size, page_token } = request.into_inner();
         let (page, detail) = (convert::page(page_size, page_token), convert::detail(view, Detail::Basic));
-        let page = self.connector.resources.list_schemas(&parent, &page, detail).await.map_err(status_of)?;
+        let page = self.connector.resources.schemas.list(&parent, &page, detail).await.map_err(status_of)?;
         let schemas = page.items.into_iter().map(convert::schema).collect();
         Ok(Response::new(pb::ListSchemasResponse { schemas, next_page_token: page.next_token }))
     }
@@ -75,7 +75,8 @@ impl schema_service_server::SchemaService for SchemaService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListSchemaRevisionsRequest { name, view, page_size, page_token } = request.into_inner();
         let (page, detail) = (convert::page(page_size, page_token), convert::detail(view, Detail::Basic));
-        let page = self.connector.resources.list_revisions(&convert::name(&name)?, &page, detail).await.map_err(status_of)?;
+        let page =
+            self.connector.resources.schemas.list_revisions(&convert::name(&name)?, &page, detail).await.map_err(status_of)?;
         let schemas = page.items.into_iter().map(convert::schema_revision).collect();
         Ok(Response::new(pb::ListSchemaRevisionsResponse { schemas, next_page_token: page.next_token }))
     }
@@ -84,7 +85,7 @@ impl schema_service_server::SchemaService for SchemaService {
         let work = |request: Request<pb::CommitSchemaRequest>| async move {
             let pb::CommitSchemaRequest { name, schema } = request.into_inner();
             let draft = convert::definition_draft(schema.unwrap_or_default());
-            respond(self.connector.resources.commit_schema(&convert::name(&name)?, draft).await, convert::schema_revision)
+            respond(self.connector.resources.schemas.commit(&convert::name(&name)?, draft).await, convert::schema_revision)
         };
         self.gate.change(request, work).await
     }
@@ -96,7 +97,7 @@ impl schema_service_server::SchemaService for SchemaService {
                 return Err(status_of(ConnectorError::argument("revision_id", "it must be set")));
             }
             respond(
-                self.connector.resources.rollback_schema(&convert::name(&name)?, &revision_id).await,
+                self.connector.resources.schemas.rollback(&convert::name(&name)?, &revision_id).await,
                 convert::schema_revision,
             )
         };
@@ -112,7 +113,7 @@ impl schema_service_server::SchemaService for SchemaService {
             let revision = named.or_else(|| Some(revision_id).filter(|id| !id.is_empty()));
             let revision =
                 revision.ok_or_else(|| status_of(ConnectorError::argument("name", "it must carry a revision id after '@'")))?;
-            respond(self.connector.resources.delete_revision(&schema, &revision).await, convert::schema)
+            respond(self.connector.resources.schemas.delete_revision(&schema, &revision).await, convert::schema)
         };
         self.gate.change(request, work).await
     }
@@ -120,7 +121,7 @@ impl schema_service_server::SchemaService for SchemaService {
     async fn delete_schema(&self, request: Request<pb::DeleteSchemaRequest>) -> Answer<()> {
         let work = |request: Request<pb::DeleteSchemaRequest>| async move {
             let name = convert::name(&request.get_ref().name)?;
-            self.connector.resources.delete_schema(&name).await.map(Response::new).map_err(status_of)
+            self.connector.resources.schemas.delete(&name).await.map(Response::new).map_err(status_of)
         };
         self.gate.change(request, work).await
     }
@@ -129,7 +130,7 @@ impl schema_service_server::SchemaService for SchemaService {
         let request = self.gate.admit(request).await?.0;
         let pb::ValidateSchemaRequest { parent, schema } = request.into_inner();
         let draft = convert::definition_draft(schema.unwrap_or_default());
-        self.connector.resources.validate_schema(&parent, draft).await.map_err(status_of)?;
+        self.connector.resources.schemas.validate(&parent, draft).await.map_err(status_of)?;
         Ok(Response::new(pb::ValidateSchemaResponse {}))
     }
 
@@ -142,7 +143,7 @@ impl schema_service_server::SchemaService for SchemaService {
             Given::Schema(schema) => SchemaSpec::Definition(convert::definition_draft(schema)),
         });
         let encoding = convert::encoding(encoding);
-        self.connector.resources.validate_message(&parent, spec, message, encoding).await.map_err(status_of)?;
+        self.connector.resources.schemas.validate_message(&parent, spec, message, encoding).await.map_err(status_of)?;
         Ok(Response::new(pb::ValidateMessageResponse {}))
     }
 }

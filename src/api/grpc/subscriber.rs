@@ -42,7 +42,7 @@ impl Subscriber for SubscriberService {
 
         let required = Requirements::create_subscription(&draft);
         let work = async {
-            let created = self.connector.resources.create_subscription(draft).await.map_err(status_of)?;
+            let created = self.connector.resources.subscriptions.create(draft).await.map_err(status_of)?;
             Ok(Response::new(convert::subscription(created)))
         };
         self.gate.change_requiring(required, &caller, record, work).await
@@ -51,7 +51,7 @@ impl Subscriber for SubscriberService {
     async fn get_subscription(&self, request: Request<pb::GetSubscriptionRequest>) -> Result<Response<pb::Subscription>, Status> {
         let request = self.gate.admit(request).await?.0;
         let name = convert::name(&request.get_ref().subscription)?;
-        let view = self.connector.resources.get_subscription(&name).await.map_err(status_of)?;
+        let view = self.connector.resources.subscriptions.get(&name).await.map_err(status_of)?;
         let mut response = Response::new(convert::subscription(view));
 
         if let Some(time_ms) = request.metadata().get(FINALITY_HEADER).and_then(|time| time.to_str().ok()?.parse::<u64>().ok())
@@ -87,7 +87,7 @@ impl Subscriber for SubscriberService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListSubscriptionsRequest { project, page_size, page_token } = request.into_inner();
         let page = convert::page(page_size, page_token);
-        let page = self.connector.resources.list_subscriptions(&project, &page).await.map_err(status_of)?;
+        let page = self.connector.resources.subscriptions.list(&project, &page).await.map_err(status_of)?;
         let subscriptions = page.items.into_iter().map(convert::subscription).collect();
         Ok(Response::new(pb::ListSubscriptionsResponse { subscriptions, next_page_token: page.next_token }))
     }
@@ -95,7 +95,7 @@ impl Subscriber for SubscriberService {
     async fn delete_subscription(&self, request: Request<pb::DeleteSubscriptionRequest>) -> Result<Response<()>, Status> {
         let work = |request: Request<pb::DeleteSubscriptionRequest>| async move {
             let name = convert::name(&request.get_ref().subscription)?;
-            self.connector.resources.delete_subscription(&name).await.map_err(status_of)?;
+            self.connector.resources.subscriptions.delete(&name).await.map_err(status_of)?;
             Ok(Response::new(()))
         };
         self.gate.change(request, work).await
@@ -132,7 +132,12 @@ impl Subscriber for SubscriberService {
 
         let required = Requirements::modify_push_config(&subscription, &config);
         let work = async {
-            self.connector.resources.modify_push_config(&convert::name(&subscription)?, &config).await.map_err(status_of)?;
+            self.connector
+                .resources
+                .subscriptions
+                .modify_push_config(&convert::name(&subscription)?, &config)
+                .await
+                .map_err(status_of)?;
             Ok(Response::new(()))
         };
         self.gate.change_requiring(required, &caller, record, work).await
@@ -141,7 +146,7 @@ impl Subscriber for SubscriberService {
     async fn get_snapshot(&self, request: Request<pb::GetSnapshotRequest>) -> Result<Response<pb::Snapshot>, Status> {
         let request = self.gate.admit(request).await?.0;
         let name = convert::name(&request.get_ref().snapshot)?;
-        let view = self.connector.resources.get_snapshot(&name).await.map_err(status_of)?;
+        let view = self.connector.resources.snapshots.get(&name).await.map_err(status_of)?;
         Ok(Response::new(convert::snapshot(view)))
     }
 
@@ -152,7 +157,7 @@ impl Subscriber for SubscriberService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListSnapshotsRequest { project, page_size, page_token } = request.into_inner();
         let page =
-            self.connector.resources.list_snapshots(&project, &convert::page(page_size, page_token)).await.map_err(status_of)?;
+            self.connector.resources.snapshots.list(&project, &convert::page(page_size, page_token)).await.map_err(status_of)?;
         let snapshots = page.items.into_iter().map(convert::snapshot).collect();
         Ok(Response::new(pb::ListSnapshotsResponse { snapshots, next_page_token: page.next_token }))
     }
@@ -165,7 +170,7 @@ impl Subscriber for SubscriberService {
         let work = async {
             let source = convert::name(&request.subscription)?;
             let draft = SnapshotDraft { name: request.name, labels: request.labels, expire_time: None };
-            let view = self.connector.resources.create_snapshot(draft, &source).await.map_err(status_of)?;
+            let view = self.connector.resources.snapshots.create(draft, &source).await.map_err(status_of)?;
             Ok(Response::new(convert::snapshot(view)))
         };
         self.gate.change_requiring(required, &caller, record, work).await
@@ -175,7 +180,7 @@ impl Subscriber for SubscriberService {
         let work = |request: Request<pb::UpdateSnapshotRequest>| async move {
             let pb::UpdateSnapshotRequest { snapshot, update_mask } = request.into_inner();
             let draft = convert::snapshot_draft(snapshot.unwrap_or_default());
-            let view = self.connector.resources.update_snapshot(draft, &convert::paths(update_mask)).await.map_err(status_of)?;
+            let view = self.connector.resources.snapshots.update(draft, &convert::paths(update_mask)).await.map_err(status_of)?;
             Ok(Response::new(convert::snapshot(view)))
         };
         self.gate.change(request, work).await
@@ -184,7 +189,7 @@ impl Subscriber for SubscriberService {
     async fn delete_snapshot(&self, request: Request<pb::DeleteSnapshotRequest>) -> Result<Response<()>, Status> {
         let work = |request: Request<pb::DeleteSnapshotRequest>| async move {
             let name = convert::name(&request.get_ref().snapshot)?;
-            self.connector.resources.delete_snapshot(&name).await.map_err(status_of)?;
+            self.connector.resources.snapshots.delete(&name).await.map_err(status_of)?;
             Ok(Response::new(()))
         };
         match self.gate.topic_to_unblock(&request).await {

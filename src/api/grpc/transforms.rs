@@ -47,7 +47,7 @@ impl message_transforms_server::MessageTransforms for MessageTransformsService {
         let request = self.gate.admit(request).await?.0;
         let pb::ValidateMessageTransformRequest { project, message_transform } = request.into_inner();
         let draft = convert::transform_draft(message_transform.unwrap_or_default());
-        self.connector.resources.validate_transform(&project, &draft).await.map_err(status_of)?;
+        self.connector.resources.transform_trials.validate(&project, &draft).await.map_err(status_of)?;
         Ok(Response::new(()))
     }
 
@@ -73,7 +73,7 @@ impl message_transforms_server::MessageTransforms for MessageTransformsService {
         let encoded = EncodedMessage::encode(&message.data, attributes, &message.ordering_key);
         let id = Some(message.message_id).filter(|id| !id.is_empty());
         let reservation = current_reservation();
-        let tried = self.connector.resources.try_transforms(&project, of, encoded, id, reservation.as_ref()).await;
+        let tried = self.connector.resources.transform_trials.run(&project, of, encoded, id, reservation.as_ref()).await;
         let transformed_messages = tried.map_err(status_of)?.into_iter().map(transformed).collect();
         Ok(Response::new(pb::TestMessageTransformsResponse { transformed_messages }))
     }

@@ -247,7 +247,7 @@ impl Pass<'_> {
     async fn revoke_kept_grants(&self, revoked: &BTreeSet<[String; 3]>) -> Result<(), Error> {
         if !revoked.is_empty() {
             let is_revoked = |name: &str, role: &str, member: &str| revoked.contains(&[name, role, member].map(str::to_owned));
-            self.connector.resources.revoke_kept_grants(is_revoked).await?;
+            self.connector.resources.undo.revoke_kept_grants(is_revoked).await?;
         }
         Ok(())
     }
@@ -266,7 +266,8 @@ impl Pass<'_> {
             return Ok(());
         }
 
-        let deleted = self.connector.resources.deleted_topics_with_survivors(|topic| new_topics.contains(topic.as_str())).await;
+        let deleted =
+            self.connector.resources.records.deleted_topics_with_survivors(|topic| new_topics.contains(topic.as_str())).await;
         let deleted = deleted.map_err(|error| EngineError::Unavailable(error.to_string()))?;
         for (topic, survivors) in &deleted {
             let names: Vec<_> = survivors.iter().take(MAX_LOGGED_SURVIVORS).map(|name| name.as_str()).collect();
@@ -349,7 +350,7 @@ impl Pass<'_> {
 
         for name in topics {
             if !waiting.contains(name.as_str()) {
-                let completed = async { self.connector.resources.complete_topic(&TopicName::parse(&name)?, BY_APPLY).await };
+                let completed = async { self.connector.resources.topics.complete(&TopicName::parse(&name)?, BY_APPLY).await };
                 match completed.await {
                     Ok(()) | Err(ConnectorError::NotFound(_)) => continue,
                     Err(ConnectorError::Full(cause)) => left_out.cause = cause,

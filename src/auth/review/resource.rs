@@ -82,7 +82,7 @@ impl Guard {
 
     async fn reached_from(&self, name: &str) -> Result<Vec<Reached>, ConnectorError> {
         // A misspelled name must not look like a resource that few may use.
-        self.connector.resources.get_policy(name).await?;
+        self.connector.resources.policies.get(name).await?;
         let mut flows = self.flows(name).await?;
 
         let mut seen = HashSet::from([name.to_owned()]);
@@ -100,7 +100,7 @@ impl Guard {
     }
 
     async fn grants_on(&self, name: &str, is_listed: impl Fn(&str) -> bool) -> Result<BTreeSet<Grant>, ConnectorError> {
-        let own = match self.connector.resources.get_policy(name).await {
+        let own = match self.connector.resources.policies.get(name).await {
             Ok((policy, _)) => policy.bindings,
             // Whoever creates a missing dead-letter topic gets the next dead letters.
             Err(ConnectorError::NotFound(_)) => Vec::new(),
@@ -124,7 +124,7 @@ impl Guard {
     /// Reads the broker, because a cache could lack a subscription that another node has just created.
     async fn flows(&self, origin: &str) -> Result<Flows, ConnectorError> {
         let incarnation = match TopicName::parse(origin) {
-            Ok(name) => Some(self.connector.resources.read_stored_topic(&name).await?.0.topic.incarnation),
+            Ok(name) => Some(self.connector.resources.records.read_stored_topic(&name).await?.0.topic.incarnation),
             Err(_) => None,
         };
         // The subscriptions of a deleted dead-letter topic still have its messages, so only the origin is compared.

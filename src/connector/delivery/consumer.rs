@@ -185,7 +185,7 @@ impl Consumer {
             Ok(fetched) => fetched,
             Err(EngineError::Stale) => return delivery.resources.outdated(entry).await.map(|()| Found::Changed),
             Err(EngineError::Gone) => {
-                delivery.resources.forget_subscription(&entry.subscription.name);
+                delivery.resources.catalog.forget_subscription(entry.subscription.name.as_str());
                 return Ok(Found::Gone);
             }
             Err(error) => return Err(error.into()),
@@ -265,7 +265,7 @@ impl Consumer {
 
         let role = self.profile.role;
         let controls = &entry.controls;
-        let may_defer = || controls.delay.is_some() || (self.is_ordered && delivery.resources.encryption.has_begun());
+        let may_defer = || controls.delay.is_some() || (self.is_ordered && delivery.encryption.has_begun());
         let key_windows = match delivery.ack_order(entry) {
             // Other recipients never pass a failed message, so a failure repeats nothing.
             _ if !role.is_subscriber() => KeyWindows::Never,

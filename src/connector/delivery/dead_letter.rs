@@ -163,12 +163,12 @@ impl Delivery {
     pub(in crate::connector) async fn flush_dead_letters(&self, entry: &SubscriptionEntry) -> Result<(), ConnectorError> {
         let name = &entry.subscription.name;
         let Some(topic) = dead_letter_topic(entry) else { return Ok(()) };
-        let stats = self.resources.backlog(name).await?;
+        let stats = self.resources.records.backlog(name).await?;
         if stats.dead_letters == 0 {
             return Ok(());
         }
 
-        let topic = match self.resources.read_topic(topic).await {
+        let topic = match self.resources.records.read_topic(topic).await {
             // Forwarding would return them to the backlog too.
             Err(ConnectorError::NotFound(_)) => return Ok(()),
             found => found.map(|(topic, _)| topic_ref(&topic.name, topic.incarnation))?,

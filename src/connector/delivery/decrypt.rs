@@ -36,7 +36,7 @@ impl Delivery {
         delivers: bool,
     ) -> usize {
         state.has_encrypted_messages.store(true, Relaxed);
-        let mut decryptor = self.resources.encryption.decryptor();
+        let mut decryptor = self.encryption.decryptor();
         let mut has_unreadable = false;
         for leased in &mut batch.messages {
             match decryptor.decrypt(&leased.message) {
@@ -67,7 +67,7 @@ impl Delivery {
         until_ms: u64,
         delivers: bool,
     ) -> Vec<Verdict> {
-        let encryption = &self.resources.encryption;
+        let encryption = &self.encryption;
         let (mut kept_keys, mut waiting_keys) = (HashSet::<&str>::new(), HashSet::<&str>::new());
         let mut verdicts = Vec::with_capacity(messages.len());
 
@@ -98,7 +98,7 @@ impl Delivery {
     }
 
     fn report_unreadable(&self, state: &SubscriptionState, entry: &SubscriptionEntry, leased: &Leased) {
-        let (encryption, subscription) = (&self.resources.encryption, entry.subscription.name.as_str());
+        let (encryption, subscription) = (&self.encryption, entry.subscription.name.as_str());
         let label = key_of(&leased.message);
         add(&encryption.counters.deferred_messages, 1);
 

@@ -98,7 +98,7 @@ impl SubscriptionState {
 
         // Once a message is acknowledged, nothing else shows how long it has held back the later ones of its key.
         if delivers && !waits.is_empty() {
-            Box::pin(resources.delays().record_waits(&entry.subscription.name, &waits, now_ms)).await?;
+            Box::pin(resources.delays.record_waits(&entry.subscription.name, &waits, now_ms)).await?;
         }
 
         let count = verdicts.iter().filter(|verdict| **verdict != Verdict::Keep).count();
@@ -108,7 +108,7 @@ impl SubscriptionState {
             decided.write().await;
         }
         if count > 0 || !batch.is_empty() {
-            Box::pin(resources.delays().align_retention_once(entry)).await;
+            Box::pin(resources.retention.align_once(entry)).await;
         }
         Ok(count)
     }

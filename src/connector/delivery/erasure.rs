@@ -47,7 +47,7 @@ pub(super) struct Unaudited(Mutex<BTreeMap<SubscriptionName, u64>>);
 impl Delivery {
     /// Runs until the node drains, and is idle while no version is destroyed.
     pub(super) async fn erase_destroyed(&self, leadership: Leadership) {
-        let encryption = &self.resources.encryption;
+        let encryption = &self.encryption;
         let work = async {
             let mut not_before = Instant::now();
             loop {
@@ -84,7 +84,7 @@ impl Delivery {
         }
 
         result?;
-        self.resources.encryption.record_sweep(versions).await
+        self.encryption.record_sweep(versions).await
     }
 
     async fn sweep_backlog(&self, subscription: &Subscription, versions: &BTreeSet<KeyId>) -> Result<(), ConnectorError> {
@@ -113,7 +113,7 @@ impl Delivery {
         let barrier = self.seek_barrier(&queue).await?;
 
         let request = PeekRequest { queue: queue.clone(), from, max_messages: PAGE_MESSAGES, max_bytes: PAGE_BYTES };
-        let room = Room::new(self.resources.pools.deliveries.account(OWNER).permit(), COST, MEMORY_WAIT);
+        let room = Room::new(self.pools.deliveries.account(OWNER).permit(), COST, MEMORY_WAIT);
         let Fetched { value: page, memory } = self.broker.peek(request, room).await?;
         let _memory = memory.map_err(|_| EngineError::Unavailable("the node has no memory to spare".into()))?;
 
@@ -140,7 +140,7 @@ impl Delivery {
     }
 
     pub(super) fn count_erased(&self, subscription: &SubscriptionName, count: u64) {
-        add(&self.resources.encryption.counters.erased_messages, count);
+        add(&self.encryption.counters.erased_messages, count);
         *self.unaudited.0.lock().entry(subscription.clone()).or_default() += count;
     }
 
@@ -149,7 +149,7 @@ impl Delivery {
         for (subscription, count) in erased {
             let record = Record::new(Actor::system("encryption"), method::ERASE_MESSAGES, subscription.as_str());
             let outcome = format!("{count} messages erased, because their key version was destroyed");
-            self.resources.audit_log.record(&record.with_outcome(Code::Ok, &outcome));
+            self.audit_log.record(&record.with_outcome(Code::Ok, &outcome));
         }
     }
 }

@@ -114,7 +114,7 @@ impl Delivery {
         if record.is_some_and(|record| record.version == entry.version) {
             return Err(refusal);
         }
-        self.resources.forget_subscription(name);
+        self.resources.catalog.forget_subscription(name.as_str());
         let entry = self.resources.subscription(name).await?;
         check_pullable(&self.options, &entry).map(|()| entry)
     }

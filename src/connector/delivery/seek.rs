@@ -61,19 +61,19 @@ impl Delivery {
         by: SeekBy,
     ) -> Result<u64, ConnectorError> {
         let purged = self.seek_to(name, target.ok_or(ConnectorError::NoSeekTarget)?, by).await?;
-        Box::pin(self.resources.note_seek(name)).await;
+        Box::pin(self.resources.undo.note_seek(name)).await;
         Ok(purged)
     }
 
     async fn seek_to(self: &Arc<Self>, name: &SubscriptionName, target: SeekTo, by: SeekBy) -> Result<u64, ConnectorError> {
         let arrived_ms = self.broker.now_ms();
-        let (stored, version) = self.resources.read_stored(name).await?;
+        let (stored, version) = self.resources.records.read_stored_subscription(name).await?;
         let entry = Arc::new(SubscriptionEntry::new(stored.clone(), version)?);
         let subscription = &entry.subscription;
         if subscription.detached {
             return Err(ConnectorError::Detached(name.id().to_owned()));
         }
-        self.resources.record_use(subscription.incarnation);
+        self.resources.uses.record_use(subscription.incarnation);
 
         let mut sources = None;
         let target = match target {
@@ -82,7 +82,7 @@ impl Delivery {
             SeekTo::Time(time) => SeekTarget::Time(validate::timestamp("time", time)?.ms_rounded_up()),
             SeekTo::Snapshot(name) => {
                 let StoredSnapshot { snapshot, sources: of_snapshot } =
-                    self.resources.read_stored_snapshot(&SnapshotName::parse(&name)?).await?.0;
+                    self.resources.snapshots.read_stored(&SnapshotName::parse(&name)?).await?.0;
                 check_topic(subscription, &snapshot)?;
                 sources = Some(of_snapshot);
                 SeekTarget::Snapshot(snapshot.incarnation)
@@ -94,7 +94,7 @@ impl Delivery {
         // A queue with too short a period would drop what the seek brings back. A purge must work even if no record can be written.
         let is_purge = matches!(target, SeekTarget::Time(time_ms) if time_ms + PURGE_WINDOW_MS > arrived_ms);
         if !is_purge && entry.timetable.is_none() {
-            Box::pin(self.resources.align_retention(name)).await?;
+            Box::pin(self.resources.retention.align(name)).await?;
         }
         self.resources.checkpoints.restart_for(subscription.incarnation).await?;
 
@@ -114,7 +114,7 @@ impl Delivery {
         let before = if entry.timetable.is_some() { count_scheduled().await } else { 0 };
 
         let purge = async { self.carry_out_seek(&entry, target, filter, operation).await.map(|()| true) };
-        self.resources.undoably(Action::Purge { time_ms }, name.as_str(), purge).await?;
+        self.resources.undo.undoably(Action::Purge { time_ms }, name.as_str(), purge).await?;
 
         let after = if before > 0 { count_scheduled().await } else { 0 };
         Ok(before.saturating_sub(after))
@@ -138,7 +138,7 @@ impl Delivery {
             return self.carry_out_seek(entry, target, Some(seek_filter(entry.clone())), Operation::Other).await;
         }
 
-        let sources = self.resources.inherit(&entry.subscription, sources).await?;
+        let sources = self.resources.source_moves.inherit(&entry.subscription, sources).await?;
         let afterwards = SubscriptionEntry::new(Stored { sources: sources.clone(), ..stored }, 0)?;
         let is_wanted = |message: &EncodedMessage, published_ms: u64| afterwards.accepts(message, published_ms);
         let mut omitted = Vec::new();
@@ -152,7 +152,7 @@ impl Delivery {
             return Err(ConnectorError::SnapshotNeedsNewSubscription(name.to_string()));
         }
 
-        let moved = self.resources.begin_move(name, sources).await?;
+        let moved = self.resources.source_moves.begin(name, sources).await?;
         self.carry_out_seek(entry, target, Some(seek_filter(Arc::new(afterwards))), Operation::Other).await?;
         for messages in omitted.chunks(MAX_PUBLISH_MESSAGES) {
             // A scan removes the former address.
@@ -161,7 +161,7 @@ impl Delivery {
             self.publisher.publish(PublishRequest::accepted(Destination::Subscription(name), &copies?)).await?;
         }
 
-        if let Err(error) = self.resources.finish_move(name, moved).await {
+        if let Err(error) = self.resources.source_moves.finish(name, moved).await {
             tracing::debug!(subscription = %name, %error, "cannot remove the sources of an earlier snapshot");
         }
         Ok(())
@@ -194,7 +194,7 @@ impl Delivery {
             (Ok(()), _) => Ok(()),
             (Err(EngineError::Gone), SeekTarget::Time(_)) => Err(ConnectorError::not_found(name)),
             // The queue or the snapshot was deleted after it was read.
-            (Err(EngineError::Gone), SeekTarget::Snapshot(_)) => match self.resources.read_subscription(name).await {
+            (Err(EngineError::Gone), SeekTarget::Snapshot(_)) => match self.resources.records.read_subscription(name).await {
                 Ok(_) => Err(ConnectorError::NotFound("snapshot".into())),
                 Err(error) => Err(error),
             },
@@ -208,7 +208,7 @@ impl Delivery {
         name: &SubscriptionName,
         operation: Operation,
     ) -> Result<DelayedSeek, ConnectorError> {
-        let begun = Box::pin(self.resources.align_with(name, IntentStep::Begin(operation))).await;
+        let begun = Box::pin(self.resources.retention.align_with(name, IntentStep::Begin(operation))).await;
         let now_ms = self.broker.now_ms();
         let intent = begun.as_ref().ok().and_then(|stored| stored.replay_history.intent);
         let mut seek = DelayedSeek {
@@ -275,7 +275,7 @@ impl Delivery {
     async fn retry_recording(self: Arc<Self>, name: SubscriptionName, step: IntentStep, sought_ms: u64) {
         let mut backoff = RECORD_RETRIES;
         while backoff.wait_unless(&self.draining).await {
-            let found = self.resources.read_stored(&name).await;
+            let found = self.resources.records.read_stored_subscription(&name).await;
             if found.is_ok_and(|(stored, _)| stored.replay_history.has_purge_after(sought_ms)) {
                 return;
             }
@@ -290,7 +290,7 @@ impl Delivery {
     }
 
     async fn record_seek(&self, name: &SubscriptionName, step: IntentStep) -> Result<(), ConnectorError> {
-        match self.resources.align_with(name, step).await {
+        match self.resources.retention.align_with(name, step).await {
             Err(ConnectorError::NotFound(_)) => Ok(()),
             recorded => recorded.map(drop),
         }

@@ -218,7 +218,7 @@ impl Delivery {
         match answer {
             Err(EngineError::Gone) => {
                 let name = &entry.subscription.name;
-                self.resources.forget_subscription(name);
+                self.resources.catalog.forget_subscription(name.as_str());
                 Err(ConnectorError::not_found(name))
             }
             answer => Ok(answer?),

@@ -81,7 +81,7 @@ impl Source {
     async fn open(delivery: &Arc<Delivery>, name: &str, stop: CancellationToken, serves: Serves) -> Option<Self> {
         let name = SubscriptionName::parse(name).ok()?;
         // The cache follows the same events as the supervisor, and may be behind it.
-        delivery.resources.forget_subscription(&name);
+        delivery.resources.catalog.forget_subscription(name.as_str());
         let entry = served(delivery, &name, &stop, serves).await?;
 
         let state = delivery.state(&entry.queue);

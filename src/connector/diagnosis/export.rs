@@ -42,7 +42,7 @@ struct Failure {
 impl Export {
     /// `None` unless it is an export subscription.
     pub async fn of(diagnostics: &Diagnostics, name: &SubscriptionName) -> Result<Option<Self>, ConnectorError> {
-        let (stored, _) = diagnostics.resources.read_stored(name).await?;
+        let (stored, _) = diagnostics.resources.records.read_stored_subscription(name).await?;
         let Some((_, destination)) = stored.export.destination() else { return Ok(None) };
         let status = diagnostics.resources.export_statuses.read(&stored.subscription).await?;
 

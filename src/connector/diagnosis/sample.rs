@@ -75,7 +75,7 @@ impl Diagnostics {
         }
 
         // These leave the backlog by themselves.
-        sample.retain(|sampled| !sampled.missing_key.as_ref().is_some_and(|label| self.resources.encryption.is_erased(label.id)));
+        sample.retain(|sampled| !sampled.missing_key.as_ref().is_some_and(|label| self.encryption.is_erased(label.id)));
         Ok(sample)
     }
 }

@@ -225,7 +225,7 @@ impl Diagnostics {
             reveal: Reveal::default(),
         };
         let is_lagging = facts.is_lagging();
-        let may_be_encrypted = facts.stats.undelivered_messages > 0 && self.resources.encryption.has_begun();
+        let may_be_encrypted = facts.stats.undelivered_messages > 0 && self.encryption.has_begun();
         let status = Status::of(&facts.diagnose());
         let lacks_key = status.missing_key().is_some();
         let is_conclusive = match status.state {

@@ -35,8 +35,8 @@ async fn serve_requests_until(expiry: &Weak<Expiry>, until: Instant) {
     while Instant::now() < until {
         let Some(alive) = expiry.upgrade() else { return };
         alive.serve_expiry_requests().await;
-        let added = alive.resources.expiry_requests.added.clone();
-        let next = alive.resources.expiry_requests.next_due(until);
+        let added = alive.resources.delays.expiry_requests.added.clone();
+        let next = alive.resources.delays.expiry_requests.next_due(until);
         drop(alive);
 
         let _ = timeout_at(next, added.notified()).await;
@@ -73,7 +73,7 @@ pub(super) async fn run(expiry: Weak<Expiry>) {
                 report(expiry.remove_idle_subscriptions().await);
             }
             report(expiry.resources.checkpoints.remove_abandoned().await);
-            report(expiry.resources.remove_orphaned_policies().await);
+            report(expiry.resources.policies.remove_orphans().await);
             report(addressed::remove_unused(expiry.broker.as_ref()).await);
         }
     }
@@ -97,8 +97,9 @@ impl Expiry {
             let Some(snapshot) = readable::<Snapshot>(&found) else { continue };
             if snapshot.expire_time_ms <= self.broker.now_ms() && snapshot.expire_time_ms <= self.broker.cleanup_ms().await? {
                 tracing::info!("removing the expired snapshot {}", snapshot.name);
-                let delete = self.resources.delete_snapshot_at(&snapshot, found.version);
-                outcome = outcome.and(self.resources.expire(method::DELETE_SNAPSHOT, snapshot.name.as_str(), delete).await);
+                let delete = self.resources.snapshots.delete_at(&snapshot, found.version);
+                outcome =
+                    outcome.and(self.resources.auditor.expire(method::DELETE_SNAPSHOT, snapshot.name.as_str(), delete).await);
             }
         }
         outcome
@@ -106,9 +107,9 @@ impl Expiry {
 
     /// A request that the broker could not serve stays for the next call.
     async fn serve_expiry_requests(&self) {
-        let requests = &self.resources.expiry_requests;
+        let requests = &self.resources.delays.expiry_requests;
         for name in requests.take() {
-            match self.resources.delays().expire_messages(&name, |_| true).await {
+            match self.resources.delays.expire_messages(&name, |_| true).await {
                 Err(ConnectorError::NotFound(_)) => {}
                 Err(ConnectorError::Unavailable(_) | ConnectorError::Contended) => requests.postpone(name),
                 outcome => report(outcome),
@@ -118,7 +119,7 @@ impl Expiry {
         let began = Instant::now();
         let due = requests.due();
         for name in &due {
-            match self.resources.delays().expire_messages(name, |period_ms| search_interval(period_ms) < PASS).await {
+            match self.resources.delays.expire_messages(name, |period_ms| search_interval(period_ms) < PASS).await {
                 Err(ConnectorError::NotFound(_)) => requests.stop_repeating(name),
                 outcome => report(outcome),
             }
@@ -131,7 +132,7 @@ impl Expiry {
     pub(in crate::connector) async fn remove_expired_messages(&self, pass: u32) -> Result<(), ConnectorError> {
         let mut outcome = Ok(());
         let mut delayed = Vec::new();
-        let topics = self.resources.topic_retentions_ms().await?;
+        let topics = self.resources.records.topic_retentions_ms().await?;
         let was_aligned = std::mem::take(&mut *self.aligned.lock());
 
         let mut records = Pages::new(self.broker.as_ref(), Kind::Subscription, EVERYTHING);
@@ -141,12 +142,12 @@ impl Expiry {
             let topic_retention_ms = topics.get(topic_incarnation).copied();
 
             if stored.is_delayed() {
-                outcome = outcome.and(self.resources.align_retention(name).await.map(drop));
+                outcome = outcome.and(self.resources.retention.align(name).await.map(drop));
                 delayed.push(name.clone());
             } else if stored.depends_on_topic(topic_retention_ms) {
                 let state = (*incarnation, found.version, topic_retention_ms);
                 let aligned =
-                    if was_aligned.contains(&state) { Ok(()) } else { self.resources.align_retention(name).await.map(drop) };
+                    if was_aligned.contains(&state) { Ok(()) } else { self.resources.retention.align(name).await.map(drop) };
                 self.aligned.lock().extend(aligned.is_ok().then_some(state));
                 outcome = outcome.and(aligned);
             }
@@ -156,8 +157,8 @@ impl Expiry {
             |period_ms| u128::from(pass).is_multiple_of((search_interval(period_ms).as_millis() / PASS.as_millis()).max(1));
         for name in delayed {
             self.serve_expiry_requests().await;
-            outcome = outcome.and(self.resources.delays().expire_messages(&name, is_in_turn).await);
-            outcome = outcome.and(self.resources.delays().learn_due_times(&name).await);
+            outcome = outcome.and(self.resources.delays.expire_messages(&name, is_in_turn).await);
+            outcome = outcome.and(self.resources.delays.learn_due_times(&name).await);
         }
         outcome
     }
@@ -193,8 +194,8 @@ impl Expiry {
         }
 
         tracing::info!("removing the subscription {}, which expired after inactivity", subscription.name);
-        let delete = self.resources.delete_at(subscription, version);
-        self.resources.expire(method::DELETE_SUBSCRIPTION, subscription.name.as_str(), delete).await
+        let delete = self.resources.subscriptions.delete_at(subscription, version);
+        self.resources.auditor.expire(method::DELETE_SUBSCRIPTION, subscription.name.as_str(), delete).await
     }
 
     /// `used_ms` is a time at which the subscription is already known to have been in use.
@@ -203,7 +204,7 @@ impl Expiry {
         let controls = Controls::of(&subscription.labels);
         if controls.is_paused {
             // The pause is recorded as use, because earlier releases ignore the label and would delete the subscription.
-            self.resources.touch(subscription).await;
+            self.resources.uses.touch(subscription).await;
             return Ok(false);
         }
         // The emulator stores shorter times, which Google's emulator does not act on.
@@ -263,7 +264,7 @@ mod tests {
         rig.pass(Duration::from_secs(2 * 86_400));
 
         assert!(matches!(connector.expiry.remove_idle_subscriptions().await, Err(ConnectorError::Unavailable(_))));
-        assert!(matches!(connector.resources.read_stored(&second).await, Err(ConnectorError::NotFound(_))));
+        assert!(matches!(connector.resources.records.read_stored_subscription(&second).await, Err(ConnectorError::NotFound(_))));
     }
 
     #[tokio::test(start_paused = true)]
@@ -280,7 +281,7 @@ mod tests {
             rig.publish(&["m"]).await;
             rig.pass(Duration::from_secs(600));
             tokio::time::sleep(Duration::from_secs(38)).await;
-            assert_eq!(rig.connector.resources.backlog(&name).await.unwrap().undelivered_messages, 0);
+            assert_eq!(rig.connector.resources.records.backlog(&name).await.unwrap().undelivered_messages, 0);
         }
     }
 

@@ -142,7 +142,7 @@ impl Expiry {
     /// The period of its topic's labels, if they apply to a subscription.
     pub(crate) async fn expiry_period_ms(&self, name: &SubscriptionName) -> Option<u64> {
         let entry = self.resources.subscription(name).await.ok()?;
-        let (stored, _) = self.resources.read_stored_topic(&entry.subscription.topic).await.ok()?;
+        let (stored, _) = self.resources.records.read_stored_topic(&entry.subscription.topic).await.ok()?;
         let topic = Labelled::of(&stored).filter(|_| stored.topic.incarnation == entry.subscription.topic_incarnation)?;
 
         (topic.selects(name) && can_expire(&entry)).then_some(topic.expiry.period_ms)

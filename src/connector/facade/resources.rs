@@ -17,7 +17,7 @@ impl Connector {
     /// # Errors
     /// [`Error::Exists`], or a field that is not legal.
     pub async fn create_topic(&self, draft: TopicDraft) -> Result<TopicView, Error> {
-        self.resources.create_topic(draft).await
+        self.resources.topics.create(draft).await
     }
 
     /// Reads a topic.
@@ -25,7 +25,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn get_topic(&self, name: &TopicName) -> Result<TopicView, Error> {
-        self.resources.get_topic(name).await
+        self.resources.topics.get(name).await
     }
 
     /// Lists the topics of a project, `projects/{id}`, by name.
@@ -33,7 +33,7 @@ impl Connector {
     /// # Errors
     /// A bad project, page size or page token.
     pub async fn list_topics(&self, project: &str, page: &PageRequest) -> Result<Page<TopicView>, Error> {
-        self.resources.list_topics(project, page).await
+        self.resources.topics.list(project, page).await
     }
 
     /// Changes the fields that `mask` names, all or none.
@@ -41,7 +41,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad mask, or a named field that is not legal.
     pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, Error> {
-        self.resources.update_topic(draft, mask).await
+        self.resources.topics.update(draft, mask).await
     }
 
     /// Deletes a topic. Its subscriptions live on with the messages they have and nothing new.
@@ -49,7 +49,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn delete_topic(&self, name: &TopicName) -> Result<(), Error> {
-        self.resources.delete_topic(name).await
+        self.resources.topics.delete(name).await
     }
 
     /// Lists the names of the subscriptions attached to a topic, wherever they are.
@@ -57,7 +57,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad page size or page token.
     pub async fn list_topic_subscriptions(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, Error> {
-        self.resources.list_topic_subscriptions(name, page).await
+        self.resources.topics.list_subscriptions(name, page).await
     }
 
     /// Lists the names of a topic's snapshots, wherever they are.
@@ -65,7 +65,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad page size or page token.
     pub async fn list_topic_snapshots(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, Error> {
-        self.resources.list_topic_snapshots(name, page).await
+        self.resources.topics.list_snapshots(name, page).await
     }
 
     /// Creates a subscription; an empty name has the server choose one.
@@ -73,7 +73,7 @@ impl Connector {
     /// # Errors
     /// [`Error::Exists`], [`Error::NotFound`] of the topic or the dead-letter topic, or a field that is not legal.
     pub async fn create_subscription(&self, draft: SubscriptionDraft) -> Result<SubscriptionView, Error> {
-        self.resources.create_subscription(draft).await
+        self.resources.subscriptions.create(draft).await
     }
 
     /// Reads a subscription.
@@ -81,7 +81,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn get_subscription(&self, name: &SubscriptionName) -> Result<SubscriptionView, Error> {
-        self.resources.get_subscription(name).await
+        self.resources.subscriptions.get(name).await
     }
 
     /// The state of a subscription's queue at this moment, read past every cache. It does not count as use.
@@ -89,7 +89,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn backlog(&self, name: &SubscriptionName) -> Result<QueueStats, Error> {
-        self.resources.backlog(name).await
+        self.resources.records.backlog(name).await
     }
 
     /// Lists the subscriptions of a project, `projects/{id}`, by name.
@@ -97,7 +97,7 @@ impl Connector {
     /// # Errors
     /// A bad project, page size or page token.
     pub async fn list_subscriptions(&self, project: &str, page: &PageRequest) -> Result<Page<SubscriptionView>, Error> {
-        self.resources.list_subscriptions(project, page).await
+        self.resources.subscriptions.list(project, page).await
     }
 
     /// Changes the fields that `mask` names, all or none.
@@ -106,7 +106,7 @@ impl Connector {
     /// [`Error::NotFound`] of the subscription or a newly named dead-letter topic, a bad mask, or a named field that is not
     /// legal.
     pub async fn update_subscription(&self, draft: SubscriptionDraft, mask: &[String]) -> Result<SubscriptionView, Error> {
-        self.resources.update_subscription(draft, mask, None, |_, _| Ok(())).await
+        self.resources.subscriptions.update(draft, mask, None, |_, _| Ok(())).await
     }
 
     /// Replaces the push configuration; one without endpoint makes a pull subscription. The backlog stays.
@@ -114,7 +114,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`] or a configuration that is not legal.
     pub async fn modify_push_config(&self, name: &SubscriptionName, push_config: &PushConfig) -> Result<(), Error> {
-        self.resources.modify_push_config(name, push_config).await
+        self.resources.subscriptions.modify_push_config(name, push_config).await
     }
 
     /// Takes a subscription off its topic for good: its backlog is dropped, it gets nothing new and can't be pulled. Doing it
@@ -123,7 +123,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn detach_subscription(&self, name: &SubscriptionName) -> Result<(), Error> {
-        self.resources.detach_subscription(name).await
+        self.resources.subscriptions.detach(name).await
     }
 
     /// Deletes a subscription with its backlog.
@@ -131,7 +131,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn delete_subscription(&self, name: &SubscriptionName) -> Result<(), Error> {
-        self.resources.delete_subscription(name).await
+        self.resources.subscriptions.delete(name).await
     }
 
     /// Creates a snapshot of a subscription's unacknowledged messages; an empty name has the server choose one in the
@@ -141,7 +141,7 @@ impl Connector {
     /// [`Error::Exists`], [`Error::NotFound`] of the subscription, [`Error::Detached`], [`Error::BacklogTooOld`], or a field
     /// that is not legal.
     pub async fn create_snapshot(&self, draft: SnapshotDraft, source: &SubscriptionName) -> Result<SnapshotView, Error> {
-        self.resources.create_snapshot(draft, source).await
+        self.resources.snapshots.create(draft, source).await
     }
 
     /// Reads a snapshot.
@@ -149,7 +149,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn get_snapshot(&self, name: &SnapshotName) -> Result<SnapshotView, Error> {
-        self.resources.get_snapshot(name).await
+        self.resources.snapshots.get(name).await
     }
 
     /// Lists the snapshots of a project, `projects/{id}`, by name.
@@ -157,7 +157,7 @@ impl Connector {
     /// # Errors
     /// A bad project, page size or page token.
     pub async fn list_snapshots(&self, project: &str, page: &PageRequest) -> Result<Page<SnapshotView>, Error> {
-        self.resources.list_snapshots(project, page).await
+        self.resources.snapshots.list(project, page).await
     }
 
     /// Changes the fields that `mask` names, all or none.
@@ -165,7 +165,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad mask, or a named field that is not legal.
     pub async fn update_snapshot(&self, draft: SnapshotDraft, mask: &[String]) -> Result<SnapshotView, Error> {
-        self.resources.update_snapshot(draft, mask).await
+        self.resources.snapshots.update(draft, mask).await
     }
 
     /// Deletes a snapshot.
@@ -173,7 +173,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn delete_snapshot(&self, name: &SnapshotName) -> Result<(), Error> {
-        self.resources.delete_snapshot(name).await
+        self.resources.snapshots.delete(name).await
     }
 
     /// Reads a resource's policy and its etag.
@@ -181,7 +181,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`] when there is no such resource.
     pub async fn get_policy(&self, resource: &str) -> Result<(AccessPolicy, Bytes), Error> {
-        self.resources.get_policy(resource).await
+        self.resources.policies.get(resource).await
     }
 
     /// Replaces a resource's policy, or leaves it as it is without one; with an etag only if it is still the policy's.
@@ -194,7 +194,7 @@ impl Connector {
         policy: Option<AccessPolicy>,
         expected: &[u8],
     ) -> Result<(AccessPolicy, Bytes), Error> {
-        self.resources.set_policy(resource, policy, expected).await
+        self.resources.policies.set(resource, policy, expected).await
     }
 
     /// Which of these permissions the caller has: without authentication all of them on a resource that exists, and none on
@@ -203,6 +203,6 @@ impl Connector {
     /// # Errors
     /// A permission that the API does not know.
     pub async fn test_permissions(&self, resource: &str, permissions: Vec<String>) -> Result<Vec<String>, Error> {
-        self.resources.test_permissions(resource, permissions).await
+        self.resources.policies.test_permissions(resource, permissions).await
     }
 }

@@ -17,7 +17,7 @@ impl Connector {
     /// # Errors
     /// [`Error::Exists`], or a definition that is not legal.
     pub async fn create_schema(&self, project: &str, id: &str, draft: DefinitionDraft) -> Result<SchemaView, Error> {
-        self.resources.create_schema(project, id, draft).await
+        self.resources.schemas.create(project, id, draft).await
     }
 
     /// Reads a schema: the revision that the name carries, or the newest.
@@ -25,7 +25,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn get_schema(&self, name: &str, detail: Detail) -> Result<SchemaView, Error> {
-        self.resources.get_schema(name, detail).await
+        self.resources.schemas.get(name, detail).await
     }
 
     /// Lists the schemas of a project, `projects/{id}`, by name, each with its newest revision.
@@ -33,7 +33,7 @@ impl Connector {
     /// # Errors
     /// A bad project, page size or page token.
     pub async fn list_schemas(&self, project: &str, page: &PageRequest, detail: Detail) -> Result<Page<SchemaView>, Error> {
-        self.resources.list_schemas(project, page, detail).await
+        self.resources.schemas.list(project, page, detail).await
     }
 
     /// Lists the revisions of a schema, the newest first.
@@ -41,7 +41,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad page size or page token.
     pub async fn list_revisions(&self, name: &SchemaName, page: &PageRequest, detail: Detail) -> Result<Page<SchemaView>, Error> {
-        self.resources.list_revisions(name, page, detail).await
+        self.resources.schemas.list_revisions(name, page, detail).await
     }
 
     /// Adds a revision that must be compatible with all others.
@@ -49,7 +49,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], [`Error::TooManyRevisions`], a definition that is not legal or not compatible.
     pub async fn commit_schema(&self, name: &SchemaName, draft: DefinitionDraft) -> Result<SchemaView, Error> {
-        self.resources.commit_schema(name, draft).await
+        self.resources.schemas.commit(name, draft).await
     }
 
     /// Makes an older revision the newest by adding a copy of it.
@@ -57,7 +57,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], [`Error::TooManyRevisions`].
     pub async fn rollback_schema(&self, name: &SchemaName, revision_id: &str) -> Result<SchemaView, Error> {
-        self.resources.rollback_schema(name, revision_id).await
+        self.resources.schemas.rollback(name, revision_id).await
     }
 
     /// Deletes one revision and answers the schema's newest one after that.
@@ -65,7 +65,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], [`Error::LastRevision`].
     pub async fn delete_revision(&self, name: &SchemaName, revision_id: &str) -> Result<SchemaView, Error> {
-        self.resources.delete_revision(name, revision_id).await
+        self.resources.schemas.delete_revision(name, revision_id).await
     }
 
     /// Deletes a schema with all of its revisions. Topics that use it refuse messages until their settings change.
@@ -73,7 +73,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn delete_schema(&self, name: &SchemaName) -> Result<(), Error> {
-        self.resources.delete_schema(name).await
+        self.resources.schemas.delete(name).await
     }
 
     /// Checks a definition.
@@ -81,7 +81,7 @@ impl Connector {
     /// # Errors
     /// A bad project, or what is wrong with the definition.
     pub async fn validate_schema(&self, project: &str, draft: DefinitionDraft) -> Result<(), Error> {
-        self.resources.validate_schema(project, draft).await
+        self.resources.schemas.validate(project, draft).await
     }
 
     /// Checks a message.
@@ -95,6 +95,6 @@ impl Connector {
         message: Bytes,
         encoding: Option<Encoding>,
     ) -> Result<(), Error> {
-        self.resources.validate_message(project, spec, message, encoding).await
+        self.resources.schemas.validate_message(project, spec, message, encoding).await
     }
 }

@@ -15,7 +15,7 @@ impl Connector {
     /// # Errors
     /// A bad project, or what is wrong with the transform.
     pub async fn validate_transform(&self, project: &str, draft: &TransformDraft) -> Result<(), Error> {
-        self.resources.validate_transform(project, draft).await
+        self.resources.transform_trials.validate(project, draft).await
     }
 
     /// Tries transforms on a message, one after the other, and answers what each did; the first that drops the message or
@@ -30,6 +30,6 @@ impl Connector {
         message: EncodedMessage,
         message_id: Option<String>,
     ) -> Result<Vec<Tried>, Error> {
-        self.resources.try_transforms(project, of, message, message_id, None).await
+        self.resources.transform_trials.run(project, of, message, message_id, None).await
     }
 }

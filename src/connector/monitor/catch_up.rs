@@ -63,7 +63,7 @@ impl Monitor {
     /// `None` if no other node has as many samples as this one.
     async fn longest_history(&self) -> Result<Option<History>, ConnectorError> {
         let silent = |node: &str| ConnectorError::Unavailable(format!("node {node} did not reply"));
-        let own = &self.resources.options.node_id;
+        let own = &self.options.node_id;
 
         let lengths = self.peers.poll::<u64>(&Query::HistoryLength).await?;
         let longest = lengths.received.into_iter().max_by_key(|(node, length)| (*length, node != own));

@@ -90,7 +90,7 @@ impl Monitor {
 
         let interval = if !is_present {
             self.history.lock().newest_sample(end_ms, CURRENT_MS).unwrap_or(end_ms / INTERVAL_MS)
-        } else if self.resources.options.emulator {
+        } else if self.options.emulator {
             self.record_pending_counts()
         } else {
             self.current_sample(end_ms).await?
@@ -98,7 +98,7 @@ impl Monitor {
 
         let first = self.history.lock().first_interval().unwrap_or(now_ms / INTERVAL_MS).max(oldest_interval(now_ms));
         let mut covered_ms = (interval + 1).saturating_sub(first) * INTERVAL_MS;
-        if self.resources.options.emulator {
+        if self.options.emulator {
             // It has had no traffic before its history begins.
             covered_ms = covered_ms.next_multiple_of(MINUTE_MS);
         }
@@ -110,7 +110,7 @@ impl Monitor {
     /// The minutes of the clock that end by `end_ms` and whose counts are final. The emulator's counts are exact at once instead.
     pub async fn final_timeline(&self, end_ms: u64) -> Result<Timeline, ConnectorError> {
         let moving = self.timeline(end_ms).await?;
-        if self.resources.options.emulator || moving.covered_ms == 0 {
+        if self.options.emulator || moving.covered_ms == 0 {
             return Ok(moving);
         }
 
@@ -138,7 +138,7 @@ impl Monitor {
     pub fn has_missed(&self, timeline: &Timeline, quantity: Quantity, step_ms: u64, span_ms: u64) -> bool {
         if timeline.covered_ms == 0 {
             // A final timeline is empty until the first minute of the history has ended.
-            return !self.resources.options.emulator && !timeline.is_final;
+            return !self.options.emulator && !timeline.is_final;
         }
 
         let history = self.history.lock();
@@ -202,7 +202,7 @@ impl Monitor {
 
         let mut due = Vec::new();
         for item in self.inventory.resources().subscriptions_of(project) {
-            if self.resources.options.emulator || item.stats.is_none() && !item.is_unreadable {
+            if self.options.emulator || item.stats.is_none() && !item.is_unreadable {
                 due.push(item.clone());
             }
         }

@@ -173,6 +173,7 @@ impl Measurer {
 
             monitor
                 .resources
+                .undo
                 .evict_changes(&[&self.kept_changes[oldest]], "its project is near the quota for stored bytes")
                 .await?;
             self.kept_changes.remove(oldest);

@@ -37,7 +37,7 @@ impl Schedule {
 impl Operations {
     /// Reads a subscription's backlog past every cache. It does not count as use.
     pub(crate) async fn backlog(&self, name: &SubscriptionName) -> Result<Backlog, ConnectorError> {
-        let (stored, version) = self.resources.read_stored(name).await?;
+        let (stored, version) = self.resources.records.read_stored_subscription(name).await?;
         let entry = SubscriptionEntry::new(stored, version)?;
         match self.delivery.backlog(&entry, None).await {
             Err(EngineError::Gone) if entry.subscription.detached => Ok(Backlog::default()),

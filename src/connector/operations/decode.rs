@@ -21,7 +21,7 @@ impl Operations {
         let attribute = |name: &str| message.attributes().filter(|(key, _)| *key == name).last().map(|(_, value)| value);
         attribute("googclient_schemaencoding").filter(|encoding| *encoding == "BINARY" && !message.is_encrypted())?;
         let (name, revision) = (attribute("googclient_schemaname")?, attribute("googclient_schemarevisionid")?);
-        let decoded = self.resources.decode_with(name, revision, message).await;
+        let decoded = self.resources.topic_schemas.decode_with(name, revision, message).await;
         let (format, json) = decoded.unwrap_or_else(|error| ("unknown", Err(error.to_string())));
         Some(Decoded { format, schema: format!("{name}@{revision}"), json })
     }

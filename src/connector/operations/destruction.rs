@@ -56,7 +56,7 @@ impl Operations {
     /// number. Records of all versions are copied, which keeps their order. An interruption can leave some records twice.
     pub(crate) async fn reencrypt_audit_log(&self, id: KeyId) -> Result<u64, ConnectorError> {
         let mut copied = 0;
-        for name in self.resources.audit_log.subscriptions() {
+        for name in self.audit_log.subscriptions() {
             match self.resources.subscription(&name).await {
                 Ok(_) => copied += self.reencrypt(&name, id).await?,
                 // The subscription for reads is created with the first read.

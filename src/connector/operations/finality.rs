@@ -26,12 +26,12 @@ impl Operations {
     /// Why it would be final to remove the messages that were published before `time_ms` from a subscription. A deletion and a detach
     /// remove all, as does `u64::MAX`. `None` if an undo could restore them.
     pub(crate) async fn finality(&self, name: &SubscriptionName, time_ms: u64) -> Result<Option<Finality>, ConnectorError> {
-        if self.resources.undo_window_ms() == 0 {
+        if self.resources.undo.window_ms() == 0 {
             return Ok(Some(Finality::NoUndoWindow));
         }
 
         // Only kept messages make way for others.
-        let backlog = self.resources.backlog(name).await?;
+        let backlog = self.resources.records.backlog(name).await?;
         if backlog.oldest_unacked_ms.is_none_or(|oldest_ms| oldest_ms >= time_ms) {
             return Ok(None);
         }
@@ -41,7 +41,7 @@ impl Operations {
         }
 
         let entry = self.resources.subscription(name).await?;
-        let fits = self.resources.has_space_to_keep(&entry.subscription, backlog.backlog_bytes).await?;
+        let fits = self.resources.undo.has_space_to_keep(&entry.subscription, backlog.backlog_bytes).await?;
         Ok((!fits).then_some(Finality::FullBroker))
     }
 }

@@ -43,7 +43,7 @@ impl Operations {
                 for peeked in found.messages.iter().filter(|peeked| peeked.place < end) {
                     let result = match key_of(peeked.message.wire()) {
                         None => select(peeked.message.data()).map(Ok),
-                        Some(key) if self.resources.encryption.is_erased(key.id) => None,
+                        Some(key) if self.encryption.is_erased(key.id) => None,
                         Some(key) => Some(Err(key)),
                     };
                     newest.extend(result.map(|result| (peeked.place, result)));

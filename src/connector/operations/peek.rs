@@ -119,10 +119,10 @@ impl Operations {
             return Err(ConnectorError::Detached(name.id().to_owned()));
         }
         let request = PeekRequest { queue: entry.queue.clone(), from, max_messages, max_bytes: MAX_BYTES };
-        let permit = self.resources.pools.deliveries.account(OWNER).permit();
+        let permit = self.pools.deliveries.account(OWNER).permit();
         let Fetched { value: found, memory } = match self.broker.peek(request, Room::new(permit, COST, MEMORY_WAIT)).await {
             Err(EngineError::Gone) => {
-                self.resources.forget_subscription(name);
+                self.resources.catalog.forget_subscription(name.as_str());
                 return Err(ConnectorError::not_found(name));
             }
             fetched => fetched?,
@@ -136,7 +136,7 @@ impl Operations {
             if entry.filter.as_ref().is_some_and(|filter| !filter.matches(&message)) {
                 continue;
             }
-            let message = self.resources.encryption.readable(message);
+            let message = self.encryption.readable(message);
             let (place, standing, failures) = (peeked.sequence, peeked.standing, peeked.failures);
             messages.push(PeekedMessage { place, standing, failures, message_id, publish_time_ms, message });
         }

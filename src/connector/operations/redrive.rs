@@ -169,7 +169,7 @@ impl Operations {
             }
         }
         let started_ms = self.broker.now_ms();
-        let backlog = self.resources.backlog(name).await?.undelivered_messages as usize;
+        let backlog = self.resources.records.backlog(name).await?.undelivered_messages as usize;
         let cutoff_ms = cutoff_ms.unwrap_or_else(|| self.broker.now_ms() + CLOCK_MARGIN_MS);
         let redrive = Redrive {
             operations: self.clone(),
@@ -381,7 +381,7 @@ impl Redrive {
         }
         self.unseen.remove(id);
         // A message moves in its encrypted form, so only a search and another topic's rules need its key.
-        let readable = self.operations.resources.encryption.readable(stored);
+        let readable = self.operations.encryption.readable(stored);
         let lacks_key = key_of(readable.wire()).map(|key| format!("the message cannot be decrypted without {key}"));
         if !self.operations.selects(&self.selector, id, &readable).await {
             return lacks_key.filter(|_| self.selector.is_undecided(id, &readable)).map_or(Ok(None), Err);
@@ -501,7 +501,7 @@ impl Redrive {
                 PublishRequest::accepted(publish::Destination::Topic(name), &messages)
             }
             Target::Topic(name) => {
-                let encryption = &operations.resources.encryption;
+                let encryption = &operations.encryption;
                 encoded = messages.iter().map(|message| encryption.readable(message.clone()).wire().clone()).collect();
                 PublishRequest::new(name, &encoded).with_duplicates(Duplicates::Never).decrypted_from(&messages)
             }

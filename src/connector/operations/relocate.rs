@@ -26,7 +26,7 @@ impl Operations {
             }
 
             let ack_ids: Vec<_> = pulled.iter().map(|delivered| delivered.ack_id.clone()).collect();
-            if self.resources.read_subscription(&from.name).await?.1 != version {
+            if self.resources.records.read_subscription(&from.name).await?.1 != version {
                 self.delivery.modify_ack_deadline(&from.name, &ack_ids, 0).await?;
                 return Err(ConnectorError::Contended);
             }
@@ -39,7 +39,11 @@ impl Operations {
             self.delivery.acknowledge(&from.name, &ack_ids).await?;
         }
 
-        let is_empty = self.resources.backlog(&from.name).await?.undelivered_messages == 0;
-        if is_empty && self.resources.delete_at(from, version).await? { Ok(()) } else { Err(ConnectorError::Contended) }
+        let is_empty = self.resources.records.backlog(&from.name).await?.undelivered_messages == 0;
+        if is_empty && self.resources.subscriptions.delete_at(from, version).await? {
+            Ok(())
+        } else {
+            Err(ConnectorError::Contended)
+        }
     }
 }

@@ -60,7 +60,7 @@ async fn check_topic(resources: &Resources, subscription: &Subscription) -> Resu
     }
 
     // The cache can be behind the subscription.
-    match resources.read_stored_topic(topic).await {
+    match resources.records.read_stored_topic(topic).await {
         Ok((stored, _)) if stored.topic.incarnation == incarnation => Ok(()),
         Ok(_) | Err(ConnectorError::NotFound(_)) => {
             Err(ConnectorError::Text(format!("The topic of {} was deleted, so it receives no messages.", subscription.name)))
@@ -96,7 +96,7 @@ impl Tail {
         let selector = Selector::new(criteria.clone())?;
         let concealed_text = match criteria.contains.as_str() {
             "" => None,
-            text => operations.resources.encryption.conceal(text)?,
+            text => operations.encryption.conceal(text)?,
         };
         if concealed_text.is_some() {
             criteria.contains.clear();
@@ -126,7 +126,7 @@ impl Tail {
                 let wire = STANDARD
                     .decode(encoded)
                     .map_err(|error| ConnectorError::Internal(format!("reply of node {node}: {error}")))?;
-                let message = self.operations.resources.encryption.readable(EncodedMessage::scan_system(wire.into())?);
+                let message = self.operations.encryption.readable(EncodedMessage::scan_system(wire.into())?);
                 if self.operations.selects(&self.selector, &id.to_string(), &message).await {
                     page.messages.push((publish_time_ms, id, message));
                 } else if self.selector.is_undecided(&id.to_string(), &message) {

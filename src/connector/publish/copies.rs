@@ -58,7 +58,7 @@ impl Publisher {
             if entry.topic.labels.contains_key(PAUSE_LABEL) {
                 return Ok(Mirrored::Paused);
             }
-            let exempt = self.resources.exempt_from_schema(topic, &messages).await?;
+            let exempt = self.resources.topic_schemas.exempt_from_schema(topic, &messages).await?;
             if !may_bypass && (!entry.transforms.is_empty() || exempt.contains(&true)) {
                 return Ok(Mirrored::NeedsBypass);
             }
@@ -70,7 +70,7 @@ impl Publisher {
                     }
                 }
                 Err(error) => {
-                    if self.resources.is_current(topic).await? {
+                    if self.resources.topic_schemas.is_current(topic).await? {
                         return self.count_request(entry, Err(error)).map(Mirrored::Stored);
                     }
                 }
@@ -93,11 +93,11 @@ impl Publisher {
         if resolved.entry.topic.name != *topic {
             return Err(ConnectorError::argument("topic", "the subscription is attached to another topic"));
         }
-        if !self.resources.is_schema_current(&resolved).await? {
-            resolved = self.resources.resolve(resolved.entry).await?;
+        if !self.resources.topic_schemas.is_schema_current(&resolved).await? {
+            resolved = self.resources.topic_schemas.resolve(resolved.entry).await?;
         }
         let messages = self.scan_copies(requested)?;
-        let exempt = self.resources.exempt_from_schema(&resolved, &messages).await?;
+        let exempt = self.resources.topic_schemas.exempt_from_schema(&resolved, &messages).await?;
         let mut stored = Vec::new();
         for (message, is_exempt) in messages.into_iter().zip(exempt) {
             if is_exempt || Revision::of(&message).is_none() {

@@ -23,7 +23,7 @@ impl Publisher {
         unique: &UniqueMessages<'_>,
         reservation: Option<&Arc<Reservation>>,
     ) -> Result<Option<UniqueMessages<'static>>, ConnectorError> {
-        let (encryption, entry) = (&self.resources.encryption, &topic.entry);
+        let (encryption, entry) = (&self.encryption, &topic.entry);
         let messages = &unique.messages[..];
 
         let encrypted = messages.iter().filter(|message| message.is_encrypted()).count();
@@ -40,9 +40,11 @@ impl Publisher {
                 let messages = messages.iter().map(|message| encryptor.encrypt(message)).collect::<Result<_, _>>()?;
                 Ok(Some(unique.with_messages(messages)))
             }
-            Ok(Choice::Record(history)) => Box::pin(self.resources.record_key_history(entry, history)).await.map(|()| None),
+            Ok(Choice::Record(history)) => {
+                Box::pin(self.resources.topics.record_key_history(entry, history)).await.map(|()| None)
+            }
             // Another node may have changed the topic's key.
-            Err(ConnectorError::Key(_)) if !Box::pin(self.resources.is_current(topic)).await? => Ok(None),
+            Err(ConnectorError::Key(_)) if !Box::pin(self.resources.topic_schemas.is_current(topic)).await? => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -59,9 +61,6 @@ impl Publisher {
         }
 
         let originals = originals.iter().enumerate().filter(|(index, _)| kept.is_none_or(|kept| kept[*index]));
-        originals
-            .zip(&messages)
-            .map(|((_, original), message)| self.resources.encryption.encrypt_like(original, message))
-            .collect()
+        originals.zip(&messages).map(|((_, original), message)| self.encryption.encrypt_like(original, message)).collect()
     }
 }

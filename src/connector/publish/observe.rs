@@ -114,7 +114,7 @@ fn record_addressed(
 
 impl Publisher {
     pub(super) fn start_span(&self, destination: Destination<'_>, messages: &[Bytes]) -> Option<Box<telemetry::Batch<'_>>> {
-        let tracer = self.resources.tracer.as_deref()?;
+        let tracer = self.tracer.as_deref()?;
         let Destination::Topic(topic) = destination else { return None };
         let created = messages.iter().map(|wire| Origin::of(wire));
         tracer.start(telemetry::caller(), Operation::SEND, topic.project(), topic.id(), created)

@@ -62,7 +62,7 @@ impl Publisher {
         let Validated { reasons, messages, hashes } = self.validate_rows(&resolved, rows).await?;
         if messages.is_empty() {
             // Without an append, the broker does not notice that the topic or its schema has changed.
-            if !self.resources.is_current(&resolved).await? {
+            if !self.resources.topic_schemas.is_current(&resolved).await? {
                 return Err(ConnectorError::Contended);
             }
             return Ok(outbox.transfer(transfer(reasons, None)).await.map(drop)?);
@@ -88,7 +88,7 @@ impl Publisher {
     }
 
     async fn resolve_name(&self, name: &str) -> Result<ResolvedTopic, ConnectorError> {
-        self.resources.resolve(self.resources.topic(&TopicName::parse(name)?).await?).await
+        self.resources.topic_schemas.resolve(self.resources.topic(&TopicName::parse(name)?).await?).await
     }
 
     /// Validates rows until the turn ends.

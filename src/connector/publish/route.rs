@@ -68,7 +68,7 @@ impl Publisher {
     ) -> Result<Vec<bool>, ConnectorError> {
         let mut retries = RetryBudget::default();
         let (topic, route) = loop {
-            let topic = self.resources.resolve(self.resources.topic(name).await?).await?;
+            let topic = self.resources.topic_schemas.resolve(self.resources.topic(name).await?).await?;
             match self.read_route(&topic, true).await? {
                 Some(route) => break (topic.entry, route),
                 None => retries.spend().await?,
@@ -97,7 +97,7 @@ impl Publisher {
             .buffered(ROUTE_READS)
             .try_collect::<Vec<_>>();
         // The route's version stands for the records as they are now: any change of them makes it stale.
-        let (is_current, entries) = futures::future::try_join(self.resources.is_current(resolved), entries).await?;
+        let (is_current, entries) = futures::future::try_join(self.resources.topic_schemas.is_current(resolved), entries).await?;
 
         // Such a topic has no cached route, so other publishes do not pay for this check.
         if is_current

@@ -1,16 +1,22 @@
 //! Recreates a resource from a backup, with its policy, while nodes are running.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Resources,
+    catalog::Catalog,
     placement::placement_of,
-    subscriptions::{self, Stored},
+    policies::Policies,
+    records::Records,
+    schemas::TopicSchemas,
+    subscriptions::{self, Stored, Subscriptions, retention::Retention},
     topics::{self, StoredTopic, new_incarnation},
+    uses::Uses,
 };
 use crate::{
-    broker::{Change, Effect, EngineError, Expect, Kind, Placement, Record},
-    connector::{ConnectorError, catalog::compile_filter, record},
+    broker::{Change, Effect, Engine, EngineError, Expect, Kind, Placement, Record},
+    connector::{ConnectorConfig, ConnectorError, catalog::compile_filter, record},
     model::{Schema, SchemaSettings, Topic, access::AccessPolicy},
 };
 
@@ -64,17 +70,30 @@ impl Archived {
     }
 }
 
-impl Resources {
+/// Creates the resources of an archive or an undo record again.
+pub(crate) struct Restorer {
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) options: Arc<ConnectorConfig>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) uses: Arc<Uses>,
+    pub(super) policies: Arc<Policies>,
+    pub(super) records: Arc<Records>,
+    pub(super) topic_schemas: Arc<TopicSchemas>,
+    pub(super) retention: Arc<Retention>,
+    pub(super) subscriptions: Arc<Subscriptions>,
+}
+
+impl Restorer {
     /// Checks what depends on this deployment; the source has checked the rest. As after a whole restore, an export reports an
     /// unusable destination in its state.
-    pub(crate) async fn check_archived(&self, resource: &Archived) -> Result<(), ConnectorError> {
+    pub(crate) async fn check(&self, resource: &Archived) -> Result<(), ConnectorError> {
         match resource {
             Archived::Schema(_) => Ok(()),
             Archived::Topic(stored) => self.rebind_schema(&stored.topic).await.map(drop),
             Archived::Subscription(stored) => {
                 compile_filter(&stored.subscription)?;
                 self.options.push_config(&stored.subscription.push_config)?;
-                self.check_combination(stored)
+                self.subscriptions.check_combination(stored)
             }
         }
     }
@@ -87,7 +106,7 @@ impl Resources {
         if found.is_none_or(|found| found.incarnation() == Some(settings.schema_incarnation)) {
             return Ok(Some(settings.clone()));
         }
-        self.schema_settings(topics::to_draft(topic).schema_settings.as_ref()).await
+        self.topic_schemas.schema_settings(topics::to_draft(topic).schema_settings.as_ref()).await
     }
 
     /// Creates a resource that does not exist, and returns its incarnation. With `former`, a topic becomes the deleted one of that
@@ -98,12 +117,12 @@ impl Resources {
         policy: Option<AccessPolicy>,
         former: Option<u64>,
     ) -> Result<u64, ConnectorError> {
-        self.check_archived(&resource).await?;
+        self.check(&resource).await?;
         let change = self.creation_of(&mut resource, former).await?;
 
         // The policy comes first, because a repeated restore does not touch a resource that exists.
         if let Some(policy) = policy.clone() {
-            self.prepare_policy(resource.name(), resource.incarnation(), policy).await?;
+            self.policies.prepare(resource.name(), resource.incarnation(), policy).await?;
         }
 
         if let Archived::Subscription(stored) = &resource {
@@ -115,15 +134,15 @@ impl Resources {
         })?;
 
         if let Some(policy) = policy {
-            self.confirm_policy(resource.name(), resource.incarnation(), policy).await?;
+            self.policies.confirm(resource.name(), resource.incarnation(), policy).await?;
         }
         if let Archived::Subscription(stored) = &resource {
-            self.record_creation(stored.subscription.incarnation);
-            self.align_after_change(stored).await;
+            self.uses.record_creation(stored.subscription.incarnation);
+            self.retention.align_after_change(stored).await;
         }
 
         if let Archived::Schema(schema) = &resource {
-            self.renew_topics_of(&schema.name).await?;
+            self.topic_schemas.renew_topics_of(&schema.name).await?;
         }
         Ok(resource.incarnation())
     }
@@ -141,7 +160,7 @@ impl Resources {
                 (record::encode(stored)?, Effect::OpenTopic(topics::config(&stored.topic)), placement)
             }
             Archived::Subscription(stored) => {
-                let (topic, _) = self.read_topic(&stored.subscription.topic).await?;
+                let (topic, _) = self.records.read_topic(&stored.subscription.topic).await?;
                 stored.subscription.incarnation = new_incarnation();
                 stored.subscription.topic_incarnation = topic.incarnation;
                 stored.subscription.detached = false;

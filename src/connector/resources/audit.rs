@@ -1,12 +1,12 @@
 //! Audit records of changes to resources.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, timeout_at};
 
-use super::Resources;
+use super::{catalog::Catalog, records::Records};
 use crate::{
-    audit::{self, Actor, Record, method},
+    audit::{self, Actor, AuditLog, Record, method},
     connector::ConnectorError,
     model::SubscriptionName,
     rules::controls::Controls,
@@ -15,11 +15,18 @@ use crate::{
 /// A subscription whose backlog cannot be read must remain deletable.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Resources {
+/// Adds what is stored about a resource to the audit record of its change.
+pub(crate) struct Auditor {
+    pub(super) audit_log: AuditLog,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) records: Arc<Records>,
+}
+
+impl Auditor {
     /// Whether the subscription that a request is about to update is paused. `None` for other requests.
     pub(crate) async fn is_paused_before(&self, record: &Record) -> Option<bool> {
         let name = SubscriptionName::parse(record.resource()).ok().filter(|_| record.method == method::UPDATE_SUBSCRIPTION)?;
-        let (stored, _) = self.read_stored(&name).await.ok()?;
+        let (stored, _) = self.records.read_stored_subscription(&name).await.ok()?;
         Some(Controls::of(&stored.subscription.labels).is_paused)
     }
 
@@ -31,12 +38,12 @@ impl Resources {
         let deadline = Instant::now() + BACKLOG_TIMEOUT;
 
         if record.method != method::SEEK
-            && let Ok(Ok(entry)) = timeout_at(deadline, self.subscription(&name)).await
+            && let Ok(Ok(Some(entry))) = timeout_at(deadline, self.catalog.subscription(&name)).await
             && !entry.subscription.detached
         {
             record = record.with_topic(entry.subscription.topic.as_str());
         }
-        if let Ok(Ok(stats)) = timeout_at(deadline, self.backlog(&name)).await {
+        if let Ok(Ok(stats)) = timeout_at(deadline, self.records.backlog(&name)).await {
             record.backlog = Some((stats.undelivered_messages, stats.backlog_bytes));
         }
         record

@@ -471,6 +471,7 @@ impl Catalog {
         self.topics.forget(name);
     }
 
+    /// Makes the next look-up read the record. Call it when the broker reports that the queue is gone.
     pub fn forget_subscription(&self, name: &str) {
         self.subscriptions.forget(name);
     }

@@ -3,10 +3,12 @@
 //!
 //! Only what a request adds is rejected. A combination that exists can be updated, undone and restored, and the diagnosis reports it.
 
-use super::Resources;
+use std::sync::Arc;
+
+use super::records::Records;
 use crate::{
-    broker::{Kind, engine::pages::Pages},
-    connector::{ConnectorError, record},
+    broker::{Engine, Kind, engine::pages::Pages},
+    connector::{ConnectorConfig, ConnectorError, record},
     model::{MessageTransform, Subscription, SubscriptionName, Topic, TopicName},
     rules::dead_letter::describe_skipped_transforms,
 };
@@ -23,7 +25,14 @@ pub(in crate::connector) fn has_transforms(topic: &Topic) -> bool {
     enabled(topic).next().is_some()
 }
 
-impl Resources {
+/// Checks the requests that would give a dead-letter topic a transform.
+pub(crate) struct DeadLetterTopics {
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) options: Arc<ConnectorConfig>,
+    pub(super) records: Arc<Records>,
+}
+
+impl DeadLetterTopics {
     /// The dead-letter topic must exist, and a newly set one must have no transforms. `before` is `None` for a new subscription.
     pub(super) async fn check_dead_letter_topic(
         &self,
@@ -31,7 +40,7 @@ impl Resources {
         next: &Subscription,
     ) -> Result<(), ConnectorError> {
         let Some(name) = dead_letter_topic(next) else { return Ok(()) };
-        let (topic, _) = self.read_topic(name).await?;
+        let (topic, _) = self.records.read_topic(name).await?;
         if !has_transforms(&topic) || before.and_then(dead_letter_topic) == Some(name) {
             return Ok(());
         }

@@ -13,6 +13,7 @@
 //! | `retention_guard` | Reads an older form of the record |
 //!
 //! `rules/delay` has the decisions, and `connector/delivery/delay.rs` defers the messages that a consumer has leased too early.
+//! `subscriptions/retention.rs` decides when a record is aligned.
 
 pub(in crate::connector) mod census;
 mod cutoffs;
@@ -20,16 +21,20 @@ pub(in crate::connector) mod expiry_requests;
 mod intents;
 pub(super) mod retention_guard;
 
+use std::sync::Arc;
+
+use self::expiry_requests::ExpiryRequests;
 pub(in crate::connector) use self::intents::IntentStep;
 use super::{
-    Resources,
-    catalog::queue_ref,
+    catalog::{Catalog, queue_ref},
+    records::Records,
     subscriptions::{Stored, config, update},
 };
 use crate::{
     broker::{Effect, Engine, Listing},
+    budget::Pools,
     connector::{
-        ConnectorError, SubscriptionEntry,
+        ConnectorError,
         retry_budget::{update_record, was_written},
     },
     model::SubscriptionName,
@@ -62,23 +67,22 @@ impl Stored {
 }
 
 /// Keeps the history in the records of delayed subscriptions, and expires their messages.
-pub(in crate::connector) struct Delays<'a> {
-    resources: &'a Resources,
-    broker: &'a dyn Engine,
+pub(crate) struct Delays {
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) pools: Arc<Pools>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(in crate::connector) expiry_requests: ExpiryRequests,
+    pub(super) records: Arc<Records>,
 }
 
-impl<'a> Delays<'a> {
-    pub(super) fn new(resources: &'a Resources) -> Self {
-        Self { resources, broker: resources.broker.as_ref() }
-    }
-
+impl Delays {
     /// Writes an update, which releases the scheduled messages if it removes or changes their label. Returns false when another
     /// change came first.
     pub(super) async fn write_update(&self, before: &Stored, next: &mut Stored, version: u64) -> Result<bool, ConnectorError> {
         let delay = Controls::of(&next.subscription.labels).delay;
         let former = Controls::of(&before.subscription.labels).delay;
         if delay == former || next.subscription.detached {
-            return self.resources.write(next, version).await;
+            return self.records.write_subscription(next, version).await;
         }
 
         // The new attribute must not make the messages that are already acknowledged due again.
@@ -87,11 +91,11 @@ impl<'a> Delays<'a> {
             next.replay_history.intent = Some(Intent::new(Operation::Other, self.broker.now_ms(), None));
         }
 
-        let Some(ended) = former else { return self.resources.write(next, version).await };
-        next.follow_topic(self.resources.topic_retention_ms(&next.subscription).await?);
+        let Some(ended) = former else { return self.records.write_subscription(next, version).await };
+        next.follow_topic(self.records.topic_retention_ms(&next.subscription).await?);
         next.delay_history.release(ended, self.broker.now_ms());
         let change = update(next, version, Effect::OpenQueue(config(next)))?;
-        was_written(self.resources.catalog.change(change.waking_deferred()).await)
+        was_written(self.catalog.change(change.waking_deferred()).await)
     }
 
     /// Records how long some ordering keys have waited for delivery times.
@@ -102,15 +106,15 @@ impl<'a> Delays<'a> {
         now_ms: u64,
     ) -> Result<(), ConnectorError> {
         update_record(|| async {
-            let (mut next, version) = self.resources.read_stored(name).await?;
+            let (mut next, version) = self.records.read_stored_subscription(name).await?;
             let retention_ms = next.retention_ms();
             let is_changed = next.delay_history.key_waits.add(waits, now_ms, retention_ms);
-            Ok((!is_changed || self.resources.write_with(&next, version, Effect::None).await?).then_some(()))
+            Ok((!is_changed || self.records.write_subscription_with(&next, version, Effect::None).await?).then_some(()))
         })
         .await
     }
 
-    /// The part of [`Resources::align_with`] for a delayed subscription. Returns `None` when another change came first.
+    /// The part of `Retention::align_with` for a delayed subscription. Returns `None` when another change came first.
     pub(super) async fn align(&self, stored: Stored, version: u64, step: IntentStep) -> Result<Option<Stored>, ConnectorError> {
         let mut next = stored.clone();
         // Configuring the queue counts as use and puts off the subscription's expiration, so it is done only if necessary.
@@ -125,7 +129,7 @@ impl<'a> Delays<'a> {
             || next.extended_retention_ms != stored.extended_retention_ms
             || next.delay_history != stored.delay_history
             || next.replay_history != stored.replay_history;
-        let written = if must_write { self.resources.write_with(&next, version, effect).await } else { Ok(true) };
+        let written = if must_write { self.records.write_subscription_with(&next, version, effect).await } else { Ok(true) };
 
         // A seek is how operators free space, so it must not fail for lack of that.
         if matches!((&written, step), (Err(ConnectorError::Full(_)), IntentStep::Begin(_))) || written? {
@@ -138,7 +142,7 @@ impl<'a> Delays<'a> {
     /// Updates a copy of the record. Returns whether the queue must be configured by it.
     async fn review(&self, next: &mut Stored) -> Result<bool, ConnectorError> {
         let found = self.broker.schedule_stats(&queue_ref(&next.subscription), Listing::Nothing).await?;
-        let topic_retention_ms = self.resources.topic_retention_ms(&next.subscription).await?;
+        let topic_retention_ms = self.records.topic_retention_ms(&next.subscription).await?;
         next.follow_topic(topic_retention_ms);
         // An engine that does not report its retention cannot discard acknowledged messages either.
         if found.retention_ms.is_some() {
@@ -167,25 +171,10 @@ impl<'a> Delays<'a> {
         Ok(is_misaligned)
     }
 
-    /// Aligns once for each version of the record, before a leased message is delivered. A seek that its node has not recorded
-    /// must be finished while its messages are still in the backlog. After a failure, the next call tries again.
-    pub(in crate::connector) async fn align_retention_once(&self, entry: &SubscriptionEntry) {
-        let must_check = entry.intent.is_some() && !entry.retention_aligned.initialized();
-        if must_check && self.effective_intent(&entry.queue, entry.intent).await == Ok(None) {
-            return;
-        }
-
-        let name = &entry.subscription.name;
-        let align = || async { self.resources.align_with(name, IntentStep::Finish).await.map(drop) };
-        if let Err(error) = entry.retention_aligned.get_or_try_init(align).await {
-            tracing::debug!(subscription = %name, %error, "cannot check the queue's retention");
-        }
-    }
-
     pub(super) fn expire_if_shortened(&self, before: &Stored, next: &Stored) {
         let is_shortened = next.retention_ms() < before.retention_ms() || next.acked_retention_ms() < before.acked_retention_ms();
         if is_shortened && next.is_delayed() {
-            self.resources.expiry_requests.add(next.subscription.name.clone());
+            self.expiry_requests.add(next.subscription.name.clone());
         }
     }
 }

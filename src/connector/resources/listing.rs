@@ -2,15 +2,14 @@
 //! and its parent, so a token that was made up or belongs to another list is refused. It names a place between items, not a
 //! count, so items that come and go between two pages neither hide nor repeat others.
 
-use std::hash::Hasher;
+use std::{hash::Hasher, sync::Arc};
 
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
-use super::Resources;
 use crate::{
-    broker::{Kind, Record},
-    connector::{ConnectorError, Secret},
+    broker::{Engine, Kind, Record},
+    connector::{ConnectorError, Secret, secret::Keyring},
     model::{NameError, limits::MAX_PAGE_SIZE, names::is_project_id},
 };
 
@@ -104,7 +103,18 @@ pub(in crate::connector) fn check_project(name: &str) -> Result<(), ConnectorErr
     if legal { Ok(()) } else { Err(NameError::new(name).into()) }
 }
 
-impl Resources {
+/// Reads lists in pages, and signs their tokens.
+pub(crate) struct Pager {
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) keyring: Arc<Keyring>,
+}
+
+impl Pager {
+    /// The secret for [`Listing::open`] and [`Listing::token`].
+    pub(super) fn secret(&self) -> &Secret {
+        self.keyring.current()
+    }
+
     /// Reads one page of the records whose names start with `prefix`, in byte order of their names. `read` turns a record
     /// into an item, or leaves it out.
     pub(in crate::connector) async fn list<T>(
@@ -115,7 +125,7 @@ impl Resources {
         prefix: &str,
         read: impl Fn(&Record) -> Result<Option<T>, ConnectorError>,
     ) -> Result<Page<T>, ConnectorError> {
-        let Window { size, mut after } = listing.open(self.keyring.current(), request)?;
+        let Window { size, mut after } = listing.open(self.secret(), request)?;
         let (mut items, mut last, mut bytes) = (Vec::new(), String::new(), 0);
         let mut skipped = 0;
         loop {
@@ -128,7 +138,7 @@ impl Resources {
                     continue;
                 };
                 if items.len() == size || bytes > MAX_PAGE_BYTES {
-                    return Ok(Page { items, next_token: listing.token(self.keyring.current(), &last) });
+                    return Ok(Page { items, next_token: listing.token(self.secret(), &last) });
                 }
                 items.push(item);
                 bytes += record.body.len();

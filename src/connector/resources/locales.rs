@@ -1,10 +1,12 @@
 //! Rejects a new or changed function that passes an unsupported locale or option. A restore and an undo do not come here.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
-use super::Resources;
 use crate::{
-    broker::Kind,
+    broker::{Engine, Kind},
     connector::ConnectorError,
     model::{
         MessageTransform,
@@ -13,14 +15,24 @@ use crate::{
     rules::transform::UnsupportedCall,
 };
 
-impl Resources {
+/// Checks the locales and options in the code of transforms.
+pub(crate) struct Locales {
+    broker: Arc<dyn Engine>,
+    treats_functions_as_stored: AtomicBool,
+}
+
+impl Locales {
+    pub(super) fn new(broker: Arc<dyn Engine>) -> Self {
+        Self { broker, treats_functions_as_stored: AtomicBool::new(false) }
+    }
+
     /// For a sandbox, which cannot know what the real server has stored.
     pub(crate) fn treat_functions_as_stored(&self) {
         self.treats_functions_as_stored.store(true, Relaxed);
     }
 
     /// Includes disabled transforms, so that enabling stored code never fails for this reason.
-    pub(super) fn check_locales(&self, stored: &[MessageTransform], next: &[MessageTransform]) -> Result<(), ConnectorError> {
+    pub(super) fn check(&self, stored: &[MessageTransform], next: &[MessageTransform]) -> Result<(), ConnectorError> {
         if self.treats_functions_as_stored.load(Relaxed) {
             return Ok(());
         }
@@ -37,13 +49,13 @@ impl Resources {
     }
 
     /// Applications create their resources at every start and expect `ALREADY_EXISTS`, so an existing resource passes.
-    pub(super) async fn check_locales_of_new<K: Collection>(
+    pub(super) async fn check_new<K: Collection>(
         &self,
         kind: Kind,
         name: &Name<K>,
         next: &[MessageTransform],
     ) -> Result<(), ConnectorError> {
-        let Err(rejection) = self.check_locales(&[], next) else { return Ok(()) };
+        let Err(rejection) = self.check(&[], next) else { return Ok(()) };
         Err(if self.broker.get(kind, name.as_str()).await?.is_some() { ConnectorError::exists(name) } else { rejection })
     }
 }

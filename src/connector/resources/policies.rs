@@ -2,14 +2,14 @@
 
 mod orphans;
 
-use std::collections::HashSet;
+use std::{collections::HashSet, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::Resources;
 use crate::{
-    broker::{Change, Effect, Expect, Identity, Kind},
+    broker::{Change, Effect, Engine, Expect, Identity, Kind},
     connector::{
         ConnectorError, record,
         retry_budget::{unless_conflict, update_record},
@@ -114,7 +114,17 @@ fn without_duplicates(bindings: Vec<Binding>) -> Vec<Binding> {
     merged
 }
 
-impl Resources {
+/// Reads, sets and removes access policies.
+pub(crate) struct Policies {
+    broker: Arc<dyn Engine>,
+    custom_roles: Mutex<CustomRoles>,
+}
+
+impl Policies {
+    pub(super) fn new(broker: Arc<dyn Engine>) -> Self {
+        Self { broker, custom_roles: Mutex::new(CustomRoles::Defined(Default::default())) }
+    }
+
     pub(crate) fn set_custom_roles(&self, roles: CustomRoles) {
         *self.custom_roles.lock() = roles;
     }
@@ -159,7 +169,7 @@ impl Resources {
     }
 
     /// Reads a resource's policy and its etag.
-    pub async fn get_policy(&self, resource: &str) -> Result<(AccessPolicy, Bytes), ConnectorError> {
+    pub async fn get(&self, resource: &str) -> Result<(AccessPolicy, Bytes), ConnectorError> {
         let resource = Resource::parse(resource)?;
         let incarnation = self.incarnation(&resource).await?.ok_or_else(|| ConnectorError::NotFound(resource.id.clone()))?;
         let (policy, version, _) = self.stored_policy(&resource, incarnation).await?;
@@ -167,13 +177,13 @@ impl Resources {
     }
 
     /// A resource's policy, unless none has ever been set on it.
-    pub(crate) async fn policy_if_set(&self, resource: &str) -> Result<Option<AccessPolicy>, ConnectorError> {
-        let (policy, etag) = self.get_policy(resource).await?;
+    pub(crate) async fn get_if_set(&self, resource: &str) -> Result<Option<AccessPolicy>, ConnectorError> {
+        let (policy, etag) = self.get(resource).await?;
         Ok((etag != NO_POLICY).then_some(policy))
     }
 
     /// Replaces a resource's policy, or leaves it as it is without one; with an etag only if it is still the policy's.
-    pub async fn set_policy(
+    pub async fn set(
         &self,
         resource: &str,
         policy: Option<AccessPolicy>,
@@ -199,12 +209,7 @@ impl Resources {
     }
 
     /// Stores the policy of a resource that is about to be created with this incarnation. Until then, it has no effect.
-    pub(super) async fn prepare_policy(
-        &self,
-        resource: &str,
-        incarnation: u64,
-        policy: AccessPolicy,
-    ) -> Result<(), ConnectorError> {
+    pub(super) async fn prepare(&self, resource: &str, incarnation: u64, policy: AccessPolicy) -> Result<(), ConnectorError> {
         let resource = Resource::parse(resource)?;
 
         // In this order, the policy of a resource that someone else creates meanwhile is not replaced.
@@ -219,12 +224,7 @@ impl Resources {
     }
 
     /// Writes a prepared policy again once its resource exists, because a sweep can take it for an orphan until then.
-    pub(super) async fn confirm_policy(
-        &self,
-        resource: &str,
-        incarnation: u64,
-        prepared: AccessPolicy,
-    ) -> Result<(), ConnectorError> {
+    pub(super) async fn confirm(&self, resource: &str, incarnation: u64, prepared: AccessPolicy) -> Result<(), ConnectorError> {
         let resource = Resource::parse(resource)?;
         update_record(|| async {
             let (stored, version, expect) = self.stored_policy(&resource, incarnation).await?;

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Resources, catalog::TopicEntry, schemas::SchemaEntry};
+use super::{
+    catalog::TopicEntry,
+    schemas::{SchemaEntry, TopicSchemas},
+};
 use crate::{broker::Kind, budget::Pools, connector::ConnectorError};
 
 /// Either may be outdated: the cache can lag behind another node, and this node can change them while the publish runs.
@@ -21,7 +24,7 @@ impl ResolvedTopic {
     }
 }
 
-impl Resources {
+impl TopicSchemas {
     pub(in crate::connector) async fn resolve(&self, entry: Arc<TopicEntry>) -> Result<ResolvedTopic, ConnectorError> {
         Ok(ResolvedTopic { schema: self.schema_of(&entry.topic).await?, entry, pools: self.pools.clone() })
     }

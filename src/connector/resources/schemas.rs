@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use super::{
-    Resources,
-    listing::{Listing, Page, PageRequest, Window, check_project},
+    catalog::Catalog,
+    listing::{Listing, Page, PageRequest, Pager, Window, check_project},
+    records::Records,
     topics::new_incarnation,
+    undo::Undo,
 };
 use crate::{
-    broker::{Change, Effect, EngineError, Expect, Kind},
+    broker::{Change, Effect, Engine, EngineError, Expect, Kind},
     budget::Pools,
     connector::{ConnectorError, draft::DefinitionDraft, record, retry_budget::update_record},
     model::{
@@ -31,6 +33,7 @@ mod tests;
 
 pub use check::SchemaSpec;
 pub(in crate::connector) use entry::SchemaEntry;
+pub(crate) use topic::TopicSchemas;
 
 /// A revision of a schema as it is shown.
 #[derive(Debug, Clone, PartialEq)]
@@ -172,36 +175,43 @@ fn append(schema: &mut Schema, definition: Definition, now_ms: u64) -> Result<()
     Ok(())
 }
 
-impl Resources {
+/// Carries out the requests about schemas.
+pub(crate) struct Schemas {
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) pools: Arc<Pools>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) pager: Arc<Pager>,
+    pub(super) records: Arc<Records>,
+    pub(super) topic_schemas: Arc<TopicSchemas>,
+    pub(super) undo: Arc<Undo>,
+}
+
+impl Schemas {
     /// Creates a schema with its first revision.
-    pub async fn create_schema(&self, project: &str, id: &str, draft: DefinitionDraft) -> Result<SchemaView, ConnectorError> {
+    pub async fn create(&self, project: &str, id: &str, draft: DefinitionDraft) -> Result<SchemaView, ConnectorError> {
         check_project(project)?;
         let name = SchemaName::parse(&format!("{project}/schemas/{id}"))?;
         let definition = Arc::new(definition(draft)?);
         check_definition(&self.pools, name.as_str(), &definition).await?;
         let mut schema = Schema { name: name.clone(), incarnation: new_incarnation(), last_sequence: 0, revisions: Vec::new() };
         append(&mut schema, Arc::unwrap_or_clone(definition), self.broker.now_ms())?;
-        match self.write_schema(&schema, Expect::Absent).await {
+        match self.write(&schema, Expect::Absent).await {
             Ok(_) => latest(&schema, Detail::Full),
             Err(EngineError::Conflict(_)) => Err(ConnectorError::exists(&name)),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn write_schema(&self, schema: &Schema, expect: Expect) -> Result<u64, EngineError> {
+    async fn write(&self, schema: &Schema, expect: Expect) -> Result<u64, EngineError> {
         let body = record::encode(schema).map_err(|e| EngineError::Corrupt(e.to_string()))?;
         let name = schema.name.to_string();
         self.catalog.change(Change::new(Kind::Schema, name, expect, Some(body), Effect::None)).await
     }
 
-    pub(in crate::connector) async fn read_schema(&self, name: &SchemaName) -> Result<(Schema, u64), ConnectorError> {
-        self.catalog.read(Kind::Schema, name.as_str()).await?.ok_or_else(|| ConnectorError::not_found(name))
-    }
-
     /// Reads a schema: the revision that the name carries, or the newest.
-    pub async fn get_schema(&self, name: &str, detail: Detail) -> Result<SchemaView, ConnectorError> {
+    pub async fn get(&self, name: &str, detail: Detail) -> Result<SchemaView, ConnectorError> {
         let (name, revision) = split_revision_name(name)?;
-        let (schema, _) = self.read_schema(&name).await?;
+        let (schema, _) = self.records.read_schema(&name).await?;
         match revision {
             None => latest(&schema, detail),
             Some(revision) => view(&schema, position(&schema, &revision)?, detail),
@@ -209,16 +219,11 @@ impl Resources {
     }
 
     /// Lists the schemas of a project, `projects/{id}`, by name, each with its newest revision.
-    pub async fn list_schemas(
-        &self,
-        project: &str,
-        page: &PageRequest,
-        detail: Detail,
-    ) -> Result<Page<SchemaView>, ConnectorError> {
+    pub async fn list(&self, project: &str, page: &PageRequest, detail: Detail) -> Result<Page<SchemaView>, ConnectorError> {
         check_project(project)?;
         let listing = Listing { list: "schemas", parent: project };
         let read = |found: &_| latest(&record::decode::<Schema>(found)?, detail).map(Some);
-        self.list(&listing, page, Kind::Schema, &format!("{project}/schemas/"), read).await
+        self.pager.list(&listing, page, Kind::Schema, &format!("{project}/schemas/"), read).await
     }
 
     /// Lists the revisions of a schema, the newest first.
@@ -229,8 +234,8 @@ impl Resources {
         detail: Detail,
     ) -> Result<Page<SchemaView>, ConnectorError> {
         let listing = Listing { list: "schema revisions", parent: name.as_str() };
-        let Window { size, after } = listing.open(self.keyring.current(), page)?;
-        let (schema, _) = self.read_schema(name).await?;
+        let Window { size, after } = listing.open(self.pager.secret(), page)?;
+        let (schema, _) = self.records.read_schema(name).await?;
         let before = after.parse().unwrap_or(u64::MAX);
         // Full definitions in one answer: what clients take by default is 4 MiB.
         let size = if detail == Detail::Full { size.min(4 * 1024 * 1024 / MAX_SCHEMA_BYTES) } else { size };
@@ -238,17 +243,17 @@ impl Resources {
         let items = rest.iter().take(size).map(|at| view(&schema, *at, detail)).collect::<Result<Vec<_>, _>>()?;
         let last =
             rest.get(size.wrapping_sub(1)).filter(|_| rest.len() > size).map(|at| schema.revisions[*at].sequence.to_string());
-        let next_token = last.map(|last| listing.token(self.keyring.current(), &last)).unwrap_or_default();
+        let next_token = last.map(|last| listing.token(self.pager.secret(), &last)).unwrap_or_default();
         Ok(Page { items, next_token })
     }
 
     /// Adds a revision that must be compatible with all others.
-    pub async fn commit_schema(&self, name: &SchemaName, draft: DefinitionDraft) -> Result<SchemaView, ConnectorError> {
-        self.commit_schema_at(name, draft, None).await
+    pub async fn commit(&self, name: &SchemaName, draft: DefinitionDraft) -> Result<SchemaView, ConnectorError> {
+        self.commit_at(name, draft, None).await
     }
 
     /// The same, but fails as contended unless the record has the `expected` version.
-    pub(crate) async fn commit_schema_at(
+    pub(crate) async fn commit_at(
         &self,
         name: &SchemaName,
         draft: DefinitionDraft,
@@ -257,18 +262,18 @@ impl Resources {
         let definition = Arc::new(definition(draft)?);
         check_definition(&self.pools, name.as_str(), &definition).await?;
         update_record(|| async {
-            let (mut schema, version) = self.read_schema(name).await?;
+            let (mut schema, version) = self.records.read_schema(name).await?;
             super::check_version(expected, version)?;
             check_follows(&self.pools, &schema, &definition).await?;
             append(&mut schema, definition.as_ref().clone(), self.broker.now_ms())?;
-            self.replace_schema(schema, version).await
+            self.replace(schema, version).await
         })
         .await
     }
 
     /// Makes an older revision the newest by adding a copy of it.
-    pub async fn rollback_schema(&self, name: &SchemaName, revision_id: &str) -> Result<SchemaView, ConnectorError> {
-        self.change_schema(name, |schema| {
+    pub async fn rollback(&self, name: &SchemaName, revision_id: &str) -> Result<SchemaView, ConnectorError> {
+        self.change(name, |schema| {
             let definition = schema.revisions[position(schema, revision_id)?].definition.clone();
             append(schema, definition, self.broker.now_ms())
         })
@@ -277,7 +282,7 @@ impl Resources {
 
     /// Deletes one revision and answers the schema's newest one after that.
     pub async fn delete_revision(&self, name: &SchemaName, revision_id: &str) -> Result<SchemaView, ConnectorError> {
-        self.change_schema(name, |schema| {
+        self.change(name, |schema| {
             let at = position(schema, revision_id)?;
             if schema.revisions.len() == 1 {
                 return Err(ConnectorError::LastRevision);
@@ -289,24 +294,24 @@ impl Resources {
     }
 
     /// Changes a schema as `change` says and answers its newest revision.
-    async fn change_schema(
+    async fn change(
         &self,
         name: &SchemaName,
         change: impl Fn(&mut Schema) -> Result<(), ConnectorError>,
     ) -> Result<SchemaView, ConnectorError> {
         update_record(|| async {
-            let (mut schema, version) = self.read_schema(name).await?;
+            let (mut schema, version) = self.records.read_schema(name).await?;
             change(&mut schema)?;
-            self.replace_schema(schema, version).await
+            self.replace(schema, version).await
         })
         .await
     }
 
     /// Writes a schema and answers its newest revision; none when another change came first.
-    async fn replace_schema(&self, schema: Schema, version: u64) -> Result<Option<SchemaView>, ConnectorError> {
-        match self.write_schema(&schema, Expect::Version(version)).await {
+    async fn replace(&self, schema: Schema, version: u64) -> Result<Option<SchemaView>, ConnectorError> {
+        match self.write(&schema, Expect::Version(version)).await {
             Ok(_) => {
-                self.renew_topics_of(&schema.name).await?;
+                self.topic_schemas.renew_topics_of(&schema.name).await?;
                 latest(&schema, Detail::Full).map(Some)
             }
             Err(EngineError::Conflict(_)) => Ok(None),
@@ -315,14 +320,14 @@ impl Resources {
     }
 
     /// Deletes a schema with all of its revisions. Topics that use it refuse messages until their settings change.
-    pub async fn delete_schema(&self, name: &SchemaName) -> Result<(), ConnectorError> {
+    pub async fn delete(&self, name: &SchemaName) -> Result<(), ConnectorError> {
         update_record(|| async {
-            let (schema, version) = self.read_schema(name).await?;
-            let is_deleted = self.keep_schema(&schema).await?
-                && self.delete_record(Kind::Schema, name.as_str(), version, Effect::None).await?;
+            let (schema, version) = self.records.read_schema(name).await?;
+            let is_deleted = self.undo.keep_schema(&schema).await?
+                && self.records.delete(Kind::Schema, name.as_str(), version, Effect::None).await?;
             Ok(is_deleted.then_some(()))
         })
         .await?;
-        self.renew_topics_of(name).await
+        self.topic_schemas.renew_topics_of(name).await
     }
 }

@@ -1,20 +1,24 @@
 //! Snapshots: create, get, list, update, delete. One whose time has come is hidden at once and removed by the janitor.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Resources,
-    catalog::{queue_ref, topic_ref},
+    audit::Auditor,
+    catalog::{Catalog, queue_ref, topic_ref},
     delay::census::{Census, Counts},
-    listing::{Listing, Page, PageRequest, check_project},
+    listing::{Listing, Page, PageRequest, Pager, check_project},
     mask::{Paths, merge, path},
+    records::Records,
     subscriptions::Stored,
     topics::new_incarnation,
     validate,
 };
 use crate::{
     audit::method,
-    broker::{Change, Effect, EngineError, Expect, Kind},
+    broker::{Change, Effect, Engine, EngineError, Expect, Kind},
+    budget::Pools,
     connector::{
         ConnectorConfig, ConnectorError, SubscriptionEntry,
         draft::{SnapshotDraft, Span},
@@ -95,16 +99,27 @@ fn expire_time_ms(now_ms: u64, oldest_unacked_ms: Option<u64>, topic_retention_m
     if life_ms < MIN_SNAPSHOT_SECONDS as u64 * 1000 { Err(ConnectorError::BacklogTooOld) } else { Ok(now_ms + life_ms) }
 }
 
-impl Resources {
+/// Carries out the requests about snapshots.
+pub(crate) struct Snapshots {
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) options: Arc<ConnectorConfig>,
+    pub(super) pools: Arc<Pools>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) pager: Arc<Pager>,
+    pub(super) records: Arc<Records>,
+    pub(super) auditor: Arc<Auditor>,
+}
+
+impl Snapshots {
     /// Creates a snapshot of a subscription's unacknowledged messages; an empty name has the server choose one in the
     /// subscription's project.
-    pub async fn create_snapshot(&self, draft: SnapshotDraft, source: &SubscriptionName) -> Result<SnapshotView, ConnectorError> {
+    pub async fn create(&self, draft: SnapshotDraft, source: &SubscriptionName) -> Result<SnapshotView, ConnectorError> {
         let name = match draft.name.as_str() {
             "" => SnapshotName::new(source.project(), &format!("snap-{:032x}", rand::random::<u128>()))?,
             name => SnapshotName::parse(name)?,
         };
         let labels = self.options.labels(&draft.labels)?;
-        let (stored, _) = self.read_stored(source).await?;
+        let (stored, _) = self.records.read_stored_subscription(source).await?;
         let subscription = &stored.subscription;
         if subscription.detached {
             return Err(ConnectorError::Detached(source.id().to_owned()));
@@ -113,7 +128,7 @@ impl Resources {
         let oldest_unacked_ms = self.oldest_unacked_ms(&stored, &labels).await?;
         // A migration computes the age of a backlog from the lifetime of its snapshots.
         let topic_retention_ms =
-            if labels.contains_key(HELPER_LABEL) { None } else { self.topic_retention_ms(subscription).await? };
+            if labels.contains_key(HELPER_LABEL) { None } else { self.records.topic_retention_ms(subscription).await? };
         let topic_retention_ms = topic_retention_ms.unwrap_or(0);
         let snapshot = Snapshot {
             name: name.clone(),
@@ -140,7 +155,7 @@ impl Resources {
             }
         })
         .await?;
-        self.snapshot_view(snapshot).await
+        self.view(snapshot).await
     }
 
     /// `labels` are the new snapshot's.
@@ -169,65 +184,61 @@ impl Resources {
     async fn make_way(&self, name: &SnapshotName) -> Result<(), ConnectorError> {
         match self.catalog.read::<Snapshot>(Kind::Snapshot, name.as_str()).await? {
             Some((old, version)) if old.expire_time_ms <= self.broker.now_ms() => {
-                self.expire(method::DELETE_SNAPSHOT, old.name.as_str(), self.delete_snapshot_at(&old, version)).await
+                self.auditor.expire(method::DELETE_SNAPSHOT, old.name.as_str(), self.delete_at(&old, version)).await
             }
             Some(_) => Err(ConnectorError::exists(name)),
             None => Ok(()),
         }
     }
 
-    pub(in crate::connector) async fn delete_snapshot_at(
-        &self,
-        snapshot: &Snapshot,
-        version: u64,
-    ) -> Result<bool, ConnectorError> {
+    pub(in crate::connector) async fn delete_at(&self, snapshot: &Snapshot, version: u64) -> Result<bool, ConnectorError> {
         let topic = topic_ref(&snapshot.topic, snapshot.topic_incarnation);
         let effect = Effect::DropSnapshot { snapshot: snapshot.incarnation, topic };
-        self.delete_record(Kind::Snapshot, snapshot.name.as_str(), version, effect).await
+        self.records.delete(Kind::Snapshot, snapshot.name.as_str(), version, effect).await
     }
 
-    async fn snapshot_view(&self, snapshot: Snapshot) -> Result<SnapshotView, ConnectorError> {
+    async fn view(&self, snapshot: Snapshot) -> Result<SnapshotView, ConnectorError> {
         let topic = self.catalog.topic(&snapshot.topic).await?;
         let topic_deleted = topic.is_none_or(|topic| topic.topic.incarnation != snapshot.topic_incarnation);
         Ok(SnapshotView { snapshot, topic_deleted })
     }
 
-    pub(in crate::connector) async fn read_snapshot(&self, name: &SnapshotName) -> Result<(Snapshot, u64), ConnectorError> {
-        self.read_stored_snapshot(name).await.map(|(stored, version)| (stored.snapshot, version))
+    pub(in crate::connector) async fn read(&self, name: &SnapshotName) -> Result<(Snapshot, u64), ConnectorError> {
+        self.read_stored(name).await.map(|(stored, version)| (stored.snapshot, version))
     }
 
-    pub(crate) async fn read_stored_snapshot(&self, name: &SnapshotName) -> Result<(StoredSnapshot, u64), ConnectorError> {
+    pub(crate) async fn read_stored(&self, name: &SnapshotName) -> Result<(StoredSnapshot, u64), ConnectorError> {
         let found = self.catalog.read::<StoredSnapshot>(Kind::Snapshot, name.as_str()).await?;
         let now_ms = self.broker.now_ms();
         found.filter(|(stored, _)| stored.snapshot.expire_time_ms > now_ms).ok_or_else(|| ConnectorError::not_found(name))
     }
 
     /// Reads a snapshot.
-    pub async fn get_snapshot(&self, name: &SnapshotName) -> Result<SnapshotView, ConnectorError> {
-        let (snapshot, _) = self.read_snapshot(name).await?;
-        self.snapshot_view(snapshot).await
+    pub async fn get(&self, name: &SnapshotName) -> Result<SnapshotView, ConnectorError> {
+        let (snapshot, _) = self.read(name).await?;
+        self.view(snapshot).await
     }
 
     /// Lists the snapshots of a project, `projects/{id}`, by name.
-    pub async fn list_snapshots(&self, project: &str, page: &PageRequest) -> Result<Page<SnapshotView>, ConnectorError> {
+    pub async fn list(&self, project: &str, page: &PageRequest) -> Result<Page<SnapshotView>, ConnectorError> {
         check_project(project)?;
         let listing = Listing { list: "snapshots", parent: project };
         let now_ms = self.broker.now_ms();
         let read = |found: &_| Ok(Some(record::decode::<Snapshot>(found)?).filter(|s| s.expire_time_ms > now_ms));
-        let found = self.list(&listing, page, Kind::Snapshot, &format!("{project}/snapshots/"), read).await?;
+        let found = self.pager.list(&listing, page, Kind::Snapshot, &format!("{project}/snapshots/"), read).await?;
         let mut items = Vec::with_capacity(found.items.len());
         for snapshot in found.items {
-            items.push(self.snapshot_view(snapshot).await?);
+            items.push(self.view(snapshot).await?);
         }
         Ok(Page { items, next_token: found.next_token })
     }
 
     /// Changes the fields that `mask` names, all or none.
-    pub async fn update_snapshot(&self, draft: SnapshotDraft, mask: &[String]) -> Result<SnapshotView, ConnectorError> {
+    pub async fn update(&self, draft: SnapshotDraft, mask: &[String]) -> Result<SnapshotView, ConnectorError> {
         let name = SnapshotName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
         let updated = update_record(|| async {
-            let (mut next, version) = self.read_snapshot(&name).await?;
+            let (mut next, version) = self.read(&name).await?;
             let mut merged = SnapshotDraft {
                 name: name.to_string(),
                 labels: next.labels.clone(),
@@ -247,14 +258,14 @@ impl Resources {
             Ok(unless_conflict(self.catalog.change(change).await)?.map(|_| next))
         })
         .await?;
-        self.snapshot_view(updated).await
+        self.view(updated).await
     }
 
     /// Deletes a snapshot.
-    pub async fn delete_snapshot(&self, name: &SnapshotName) -> Result<(), ConnectorError> {
+    pub async fn delete(&self, name: &SnapshotName) -> Result<(), ConnectorError> {
         update_record(|| async {
-            let (snapshot, version) = self.read_snapshot(name).await?;
-            Ok(self.delete_snapshot_at(&snapshot, version).await?.then_some(()))
+            let (snapshot, version) = self.read(name).await?;
+            Ok(self.delete_at(&snapshot, version).await?.then_some(()))
         })
         .await
     }

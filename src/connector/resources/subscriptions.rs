@@ -2,27 +2,36 @@
 
 use std::sync::Arc;
 
+use self::{
+    export::ExportChecks,
+    fields::{FIELDS, PATHS},
+    retention::Retention,
+};
 use super::{
-    Resources,
-    catalog::{TopicEntry, queue_ref, topic_ref},
-    delay,
+    catalog::{Catalog, TopicEntry, queue_ref, topic_ref},
+    dead_letter_topics::DeadLetterTopics,
+    delay::{self, Delays},
     exact_durations::ExactDurations,
-    export_status::Status,
-    listing::{Listing, Page, PageRequest, check_project},
+    export_status::{ExportStatuses, Status},
+    listing::{Listing, Page, PageRequest, Pager, check_project},
+    locales::Locales,
     mask::merge,
     placement::placement_of,
+    records::Records,
     spelling,
     topics::new_incarnation,
-    undo::Action,
+    undo::{Action, Undo},
+    uses::Uses,
     validate,
 };
 use crate::{
-    broker::{Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueStats},
+    broker::{Change, Effect, EngineError, Expect, Kind, QueueConfig},
     connector::{
-        ConnectorError,
+        ConnectorConfig, ConnectorError,
         draft::SubscriptionDraft,
         record,
-        retry_budget::{RetryBudget, update_record, was_written},
+        retry_budget::{RetryBudget, update_record},
+        transforms::Transforms,
     },
     model::{
         ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName,
@@ -35,11 +44,10 @@ use crate::{
 pub(crate) mod export;
 mod fields;
 mod labels;
-mod retention;
-mod sources;
+pub(super) mod retention;
+pub(super) mod sources;
 mod stored;
 
-use fields::{FIELDS, PATHS};
 pub(crate) use stored::Stored;
 
 /// A subscription as it is shown: with what depends on its topic.
@@ -77,13 +85,30 @@ fn new_name(topic: &TopicName) -> Result<SubscriptionName, ConnectorError> {
     Ok(SubscriptionName::new(topic.project(), &format!("sub-{:032x}", rand::random::<u128>()))?)
 }
 
-impl Resources {
+/// Carries out the requests about subscriptions.
+pub(crate) struct Subscriptions {
+    pub(super) options: Arc<ConnectorConfig>,
+    pub(super) transforms: Arc<Transforms>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) export_statuses: Arc<ExportStatuses>,
+    pub(super) pager: Arc<Pager>,
+    pub(super) uses: Arc<Uses>,
+    pub(super) records: Arc<Records>,
+    pub(super) locales: Arc<Locales>,
+    pub(super) dead_letter_topics: Arc<DeadLetterTopics>,
+    pub(super) export_checks: Arc<ExportChecks>,
+    pub(super) delays: Arc<Delays>,
+    pub(super) retention: Arc<Retention>,
+    pub(super) undo: Arc<Undo>,
+}
+
+impl Subscriptions {
     /// Creates a subscription; an empty name has the server choose one.
-    pub async fn create_subscription(&self, mut draft: SubscriptionDraft) -> Result<SubscriptionView, ConnectorError> {
-        let mut export = self.take_export(&mut draft);
+    pub async fn create(&self, mut draft: SubscriptionDraft) -> Result<SubscriptionView, ConnectorError> {
+        let mut export = self.export_checks.take_export(&mut draft);
         let topic = TopicName::parse(&draft.topic)?;
         let name = if draft.name.is_empty() { new_name(&topic)? } else { SubscriptionName::parse(&draft.name)? };
-        let existing = async { self.read_subscription(&name).await.map(|(subscription, _)| subscription.labels) };
+        let existing = async { self.records.read_subscription(&name).await.map(|(subscription, _)| subscription.labels) };
         spelling::check_creation(Holder::Subscription, &draft.labels, existing).await?;
 
         let mut subscription = self.blank(name.clone(), topic.clone(), &draft)?;
@@ -92,7 +117,7 @@ impl Resources {
             fields::set_exact(&mut exact_durations, field, &draft);
             self.set_field(&mut subscription, field, &draft).await?;
         }
-        self.check_locales_of_new(Kind::Subscription, &name, &subscription.message_transforms).await?;
+        self.locales.check_new(Kind::Subscription, &name, &subscription.message_transforms).await?;
         validate::export(&mut export)?;
         if draft.ack_deadline_seconds == 0 {
             subscription.ack_deadline_seconds = subscription.ack_deadline_seconds.max(export::min_ack_deadline_seconds(&export));
@@ -101,11 +126,11 @@ impl Resources {
         let mut stored = Stored { exact_durations, written_filter, ..Stored::new(subscription, export) };
         self.check_combination(&stored)?;
         self.check_controls(&Labels::new(), &stored.subscription.labels)?;
-        let (parent, _) = self.read_topic(&topic).await?;
+        let (parent, _) = self.records.read_topic(&topic).await?;
         stored.subscription.topic_incarnation = parent.incarnation;
         stored.follow_topic(parent.message_retention_ms);
-        self.check_dead_letter_topic(None, &stored.subscription).await?;
-        let status = self.check_destination(&stored).await?;
+        self.dead_letter_topics.check_dead_letter_topic(None, &stored.subscription).await?;
+        let status = self.export_checks.check_destination(&stored).await?;
         if status != Status::default() {
             self.export_statuses.write(stored.subscription.incarnation, &status).await?;
         }
@@ -119,14 +144,14 @@ impl Resources {
         self.catalog.yield_to_publishes(&topic).await;
         match self.catalog.change(change.placed(placement_of(&parent))).await {
             Ok(_) => {
-                self.record_creation(stored.subscription.incarnation);
-                self.align_after_change(&stored).await;
+                self.uses.record_creation(stored.subscription.incarnation);
+                self.retention.align_after_change(&stored).await;
                 self.view(stored).await
             }
             Err(EngineError::Conflict(_)) => {
                 // Most applications take this error for success, and are about to use the subscription.
-                match self.read_subscription(&name).await {
-                    Ok((existing, _)) => self.touch(&existing).await,
+                match self.records.read_subscription(&name).await {
+                    Ok((existing, _)) => self.uses.touch(&existing).await,
                     Err(error @ ConnectorError::Unavailable(_)) => return Err(error),
                     Err(_) => {}
                 }
@@ -173,43 +198,10 @@ impl Resources {
     }
 
     /// Reads a subscription.
-    pub async fn get_subscription(&self, name: &SubscriptionName) -> Result<SubscriptionView, ConnectorError> {
-        let (stored, _) = self.read_stored(name).await?;
-        self.touch(&stored.subscription).await;
+    pub async fn get(&self, name: &SubscriptionName) -> Result<SubscriptionView, ConnectorError> {
+        let (stored, _) = self.records.read_stored_subscription(name).await?;
+        self.uses.touch(&stored.subscription).await;
         self.view(stored).await
-    }
-
-    pub(in crate::connector) async fn read_subscription(
-        &self,
-        name: &SubscriptionName,
-    ) -> Result<(Subscription, u64), ConnectorError> {
-        self.read_stored(name).await.map(|(stored, version)| (stored.subscription, version))
-    }
-
-    /// Like [`read_subscription`](Self::read_subscription), with the export.
-    pub(crate) async fn read_stored(&self, name: &SubscriptionName) -> Result<(Stored, u64), ConnectorError> {
-        let found = self.catalog.read::<Stored>(Kind::Subscription, name.as_str()).await?;
-        found.map(|(stored, version)| (stored.effective(), version)).ok_or_else(|| ConnectorError::not_found(name))
-    }
-
-    /// The state of a subscription's queue at this moment, read past every cache. It does not count as use.
-    pub async fn backlog(&self, name: &SubscriptionName) -> Result<QueueStats, ConnectorError> {
-        let (subscription, _) = self.read_subscription(name).await?;
-        match self.broker.stats(&queue_ref(&subscription)).await {
-            Err(EngineError::Gone) if subscription.detached => Ok(QueueStats::default()),
-            Err(EngineError::Gone) => Err(ConnectorError::not_found(name)),
-            stats => Ok(stats?),
-        }
-    }
-
-    /// Administration counts as use: it puts off the expiration of an idle subscription.
-    pub(in crate::connector) async fn touch(&self, subscription: &Subscription) {
-        self.record_use(subscription.incarnation);
-
-        // A failure leaves the older time, which the next use corrects; it must not fail what the caller asked for.
-        if let Err(error) = self.broker.touch(&queue_ref(subscription)).await {
-            tracing::debug!("cannot record activity on {}: {error}", subscription.name);
-        }
     }
 
     async fn view(&self, stored: Stored) -> Result<SubscriptionView, ConnectorError> {
@@ -223,11 +215,11 @@ impl Resources {
     }
 
     /// Lists the subscriptions of a project, `projects/{id}`, by name.
-    pub async fn list_subscriptions(&self, project: &str, page: &PageRequest) -> Result<Page<SubscriptionView>, ConnectorError> {
+    pub async fn list(&self, project: &str, page: &PageRequest) -> Result<Page<SubscriptionView>, ConnectorError> {
         check_project(project)?;
         let listing = Listing { list: "subscriptions", parent: project };
         let prefix = format!("{project}/subscriptions/");
-        let found = self.list(&listing, page, Kind::Subscription, &prefix, |found| record::decode(found).map(Some)).await?;
+        let found = self.pager.list(&listing, page, Kind::Subscription, &prefix, |found| record::decode(found).map(Some)).await?;
         let mut items = Vec::with_capacity(found.items.len());
         for stored in found.items {
             items.push(self.view(Stored::effective(stored)).await?);
@@ -239,27 +231,27 @@ impl Resources {
     ///
     /// `authorize` can reject the merged push or export configuration. It gets the default in place of one that is unchanged. The
     /// request alone is not enough to decide: a mask can change the destination and keep the stored service account.
-    pub async fn update_subscription<E: From<ConnectorError>>(
+    pub async fn update<E: From<ConnectorError>>(
         &self,
         mut draft: SubscriptionDraft,
         mask: &[String],
         expected: Option<u64>,
         authorize: impl Fn(&PushConfig, &Export) -> Result<(), E>,
     ) -> Result<SubscriptionView, E> {
-        let export = self.take_export(&mut draft);
+        let export = self.export_checks.take_export(&mut draft);
         let name = SubscriptionName::parse(&draft.name).map_err(ConnectorError::from)?;
         let paths = PATHS.resolve(mask)?;
         let names_dead_letter_topic = paths.iter().any(|p| matches!(p.path, fields::DEAD_LETTER | fields::DEAD_LETTER_TOPIC));
         let mut retries = RetryBudget::default();
         loop {
-            let (before, version) = self.read_stored(&name).await?;
+            let (before, version) = self.records.read_stored_subscription(&name).await?;
             super::check_version(expected, version)?;
             let (mut next, mut merged) = (before.clone(), fields::to_draft(&before.subscription, before.exact_durations));
             for field in merge(&paths, &mut merged, &draft) {
                 self.set_field(&mut next.subscription, field, &merged).await?;
                 fields::set_exact(&mut next.exact_durations, field, &merged);
             }
-            self.check_locales(&before.subscription.message_transforms, &next.subscription.message_transforms)?;
+            self.locales.check(&before.subscription.message_transforms, &next.subscription.message_transforms)?;
             // This is how the period of a deleted topic ends. That of an existing one is copied again.
             if next.subscription.message_retention_ms < before.subscription.message_retention_ms {
                 next.extended_retention_ms = 0;
@@ -276,15 +268,15 @@ impl Resources {
             spelling::check_update(Holder::Subscription, &before.subscription.labels, &next.subscription.labels)?;
             self.check_controls(&before.subscription.labels, &next.subscription.labels)?;
             if names_dead_letter_topic {
-                self.check_dead_letter_topic(Some(&before.subscription), &next.subscription).await?;
+                self.dead_letter_topics.check_dead_letter_topic(Some(&before.subscription), &next.subscription).await?;
             }
             if next.export != before.export {
-                let status = self.check_destination(&next).await?;
+                let status = self.export_checks.check_destination(&next).await?;
                 self.export_statuses.write(next.subscription.incarnation, &status).await?;
             }
-            if self.delays().write_update(&before, &mut next, version).await? {
-                self.align_after_change(&next).await;
-                self.delays().expire_if_shortened(&before, &next);
+            if self.delays.write_update(&before, &mut next, version).await? {
+                self.retention.align_after_change(&next).await;
+                self.delays.expire_if_shortened(&before, &next);
                 return Ok(self.view(next).await?);
             }
             retries.spend().await?;
@@ -297,58 +289,44 @@ impl Resources {
         let (exactly_once, endpoint) = (subscription.enable_exactly_once_delivery, &subscription.push_config.endpoint);
         self.options.tolerate(validate::unsupported::exactly_once_push(exactly_once, endpoint), || ())?;
         self.options.check_bridge(subscription)?;
-        self.check_export_combination(stored)
-    }
-
-    /// Writes a changed subscription; false when another change came first.
-    pub(super) async fn write(&self, next: &mut Stored, version: u64) -> Result<bool, ConnectorError> {
-        next.follow_topic(self.topic_retention_ms(&next.subscription).await?);
-
-        // A detached queue has nothing left to configure, and must not be attached again.
-        let effect = if next.subscription.detached { Effect::None } else { Effect::OpenQueue(config(next)) };
-        self.write_with(next, version, effect).await
-    }
-
-    pub(super) async fn write_with(&self, next: &Stored, version: u64, effect: Effect) -> Result<bool, ConnectorError> {
-        self.record_use(next.subscription.incarnation);
-        was_written(self.catalog.change(update(next, version, effect)?).await)
+        self.export_checks.check_combination(stored)
     }
 
     /// Replaces the push configuration; one without endpoint makes a pull subscription. The backlog stays.
     pub async fn modify_push_config(&self, name: &SubscriptionName, push_config: &PushConfig) -> Result<(), ConnectorError> {
         let push_config = self.options.push_config(push_config)?;
         update_record(|| async {
-            let (mut next, version) = self.read_stored(name).await?;
+            let (mut next, version) = self.records.read_stored_subscription(name).await?;
             next.subscription.push_config = push_config.clone();
             let mut next = next.effective();
             self.check_combination(&next)?;
-            Ok(self.write(&mut next, version).await?.then_some(()))
+            Ok(self.records.write_subscription(&mut next, version).await?.then_some(()))
         })
         .await
     }
 
     /// Takes a subscription off its topic for good: its backlog is dropped, it gets nothing new and can't be pulled. Doing it
     /// again changes nothing.
-    pub async fn detach_subscription(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
+    pub async fn detach(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
         update_record(|| async {
-            let (mut next, version) = self.read_stored(name).await?;
+            let (mut next, version) = self.records.read_stored_subscription(name).await?;
             if next.subscription.detached {
                 return Ok(Some(()));
             }
             next.subscription.detached = true;
             let detach = async {
                 self.catalog.yield_to_publishes(&next.subscription.topic).await;
-                self.write_with(&next, version, Effect::DetachQueue(queue_ref(&next.subscription))).await
+                self.records.write_subscription_with(&next, version, Effect::DetachQueue(queue_ref(&next.subscription))).await
             };
-            Ok(self.undoably(Action::Detach, name.as_str(), detach).await?.then_some(()))
+            Ok(self.undo.undoably(Action::Detach, name.as_str(), detach).await?.then_some(()))
         })
         .await
     }
 
     /// Deletes a subscription with its backlog.
-    pub async fn delete_subscription(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
+    pub async fn delete(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
         update_record(|| async {
-            let (subscription, version) = self.read_subscription(name).await?;
+            let (subscription, version) = self.records.read_subscription(name).await?;
             Ok(self.delete_at(&subscription, version).await?.then_some(()))
         })
         .await
@@ -356,7 +334,7 @@ impl Resources {
 
     /// Deletes a subscription only if it is detached.
     pub(crate) async fn delete_detached(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
-        let (subscription, version) = self.read_subscription(name).await?;
+        let (subscription, version) = self.records.read_subscription(name).await?;
         if subscription.detached && self.delete_at(&subscription, version).await? {
             Ok(())
         } else {
@@ -387,9 +365,9 @@ impl Resources {
                 return Ok(false);
             }
 
-            self.delete_record(Kind::Subscription, name, version, Effect::CloseQueue(queue_ref(subscription))).await
+            self.records.delete(Kind::Subscription, name, version, Effect::CloseQueue(queue_ref(subscription))).await
         };
-        self.undoably(Action::DeleteSubscription, name, delete).await
+        self.undo.undoably(Action::DeleteSubscription, name, delete).await
     }
 }
 

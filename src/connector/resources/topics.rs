@@ -1,26 +1,33 @@
 //! Topics: create, get, list, update, delete, and what hangs on a topic.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Resources,
-    catalog::{TopicEntry, topic_ref},
+    catalog::{Catalog, TopicEntry, topic_ref},
+    dead_letter_topics::DeadLetterTopics,
     exact_durations::{ExactDuration, ExactDurations},
-    listing::{Listing, Page, PageRequest, Window, check_project},
+    listing::{Listing, Page, PageRequest, Pager, Window, check_project},
+    locales::Locales,
     mask::{Path, Paths, copy_part, merge, path},
     placement::check_placement,
+    records::Records,
+    schemas::TopicSchemas,
     spelling,
-    undo::Action,
+    subscriptions::retention::Retention,
+    undo::{Action, Undo},
     validate,
 };
 use crate::{
-    broker::{Change, Effect, EngineError, Expect, Kind, TopicConfig},
+    broker::{Change, Effect, Engine, EngineError, Expect, Kind, TopicConfig},
     connector::{
         ConnectorConfig, ConnectorError,
         draft::{DELETED_SCHEMA, SchemaDraft, Span, TopicDraft},
-        encryption::{KeyHistory, TopicKey},
+        encryption::{Encryption, KeyHistory, TopicKey},
         record,
         retry_budget::{update_record, was_written},
+        transforms::Transforms,
     },
     model::{
         Snapshot, StoragePolicy, Topic, TopicName,
@@ -120,7 +127,7 @@ impl StoredTopic {
 }
 
 /// The change that writes a topic's record, if what it expects is there.
-fn written(stored: &StoredTopic, expect: Expect) -> Result<Change, ConnectorError> {
+pub(super) fn written(stored: &StoredTopic, expect: Expect) -> Result<Change, ConnectorError> {
     let topic = &stored.topic;
     Ok(Change::new(Kind::Topic, topic.name.to_string(), expect, Some(record::encode(stored)?), Effect::OpenTopic(config(topic))))
 }
@@ -136,7 +143,7 @@ pub struct TopicView {
 }
 
 /// Checks one field of a draft and sets it. Schema settings are read from the store and transforms are tried: see
-/// [`Resources::set_topic_field`].
+/// [`Topics::set_field`].
 fn set(topic: &mut Topic, field: Field, draft: &TopicDraft, options: &ConnectorConfig) -> Result<(), ConnectorError> {
     match field {
         Field::Labels => topic.labels = options.labels(&draft.labels)?,
@@ -197,20 +204,36 @@ pub(in crate::connector) fn new_incarnation() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-impl Resources {
+/// Carries out the requests about topics.
+pub(crate) struct Topics {
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) options: Arc<ConnectorConfig>,
+    pub(super) encryption: Arc<Encryption>,
+    pub(super) transforms: Arc<Transforms>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) pager: Arc<Pager>,
+    pub(super) records: Arc<Records>,
+    pub(super) locales: Arc<Locales>,
+    pub(super) dead_letter_topics: Arc<DeadLetterTopics>,
+    pub(super) topic_schemas: Arc<TopicSchemas>,
+    pub(super) retention: Arc<Retention>,
+    pub(super) undo: Arc<Undo>,
+}
+
+impl Topics {
     /// Creates a topic. If it has a label for expiry, the caller must be allowed to delete the project's subscriptions.
-    pub async fn create_topic(&self, draft: TopicDraft) -> Result<TopicView, ConnectorError> {
+    pub async fn create(&self, draft: TopicDraft) -> Result<TopicView, ConnectorError> {
         let name = TopicName::parse(&draft.name)?;
-        let existing = async { self.read_topic(&name).await.map(|(topic, _)| topic.labels) };
+        let existing = async { self.records.read_topic(&name).await.map(|(topic, _)| topic.labels) };
         spelling::check_creation(Holder::Topic, &draft.labels, existing).await?;
 
         let mut topic = blank(name.clone());
         for field in FIELDS {
-            self.set_topic_field(&mut topic, field, &draft).await?;
+            self.set_field(&mut topic, field, &draft).await?;
         }
-        self.check_locales_of_new(Kind::Topic, &name, &topic.topic.message_transforms).await?;
+        self.locales.check_new(Kind::Topic, &name, &topic.topic.message_transforms).await?;
         topic.check_expiry(&Labels::new(), true, self.broker.now_ms())?;
-        self.check_new_transforms(None, &topic.topic).await?;
+        self.dead_letter_topics.check_new_transforms(None, &topic.topic).await?;
         if let Err(error) = self.encryption.accept(&topic.topic, &mut topic.key_history) {
             // Applications that create their topic at each start must keep working.
             let exists = self.catalog.version(Kind::Topic, name.as_str()).await?.is_some();
@@ -219,22 +242,22 @@ impl Resources {
 
         let change = written(&topic, Expect::Absent)?;
         match self.catalog.change(change).await {
-            Ok(_) => self.topic_view(topic).await,
+            Ok(_) => self.view(topic).await,
             Err(EngineError::Conflict(_)) => Err(ConnectorError::exists(&name)),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Reads a topic.
-    pub async fn get_topic(&self, name: &TopicName) -> Result<TopicView, ConnectorError> {
-        self.topic_view(self.read_stored_topic(name).await?.0).await
+    pub async fn get(&self, name: &TopicName) -> Result<TopicView, ConnectorError> {
+        self.view(self.records.read_stored_topic(name).await?.0).await
     }
 
-    async fn topic_view(&self, StoredTopic { topic, exact_durations, .. }: StoredTopic) -> Result<TopicView, ConnectorError> {
-        Ok(TopicView { schema_deleted: self.schema_deleted(&topic).await?, topic, exact_durations })
+    async fn view(&self, StoredTopic { topic, exact_durations, .. }: StoredTopic) -> Result<TopicView, ConnectorError> {
+        Ok(TopicView { schema_deleted: self.topic_schemas.schema_deleted(&topic).await?, topic, exact_durations })
     }
 
-    async fn set_topic_field(&self, stored: &mut StoredTopic, field: Field, draft: &TopicDraft) -> Result<(), ConnectorError> {
+    async fn set_field(&self, stored: &mut StoredTopic, field: Field, draft: &TopicDraft) -> Result<(), ConnectorError> {
         let topic = &mut stored.topic;
         if field == Field::Retention {
             stored.exact_durations.retention = ExactDuration::of(draft.message_retention);
@@ -244,7 +267,7 @@ impl Resources {
             super::deduplication::check(&topic.labels, &draft.labels)?;
         }
         if field == Field::Schema {
-            topic.schema_settings = self.schema_settings(draft.schema_settings.as_ref()).await?;
+            topic.schema_settings = self.topic_schemas.schema_settings(draft.schema_settings.as_ref()).await?;
         }
         if field == Field::Transforms {
             topic.message_transforms = self.transforms.check_all(topic.name.as_str(), &draft.message_transforms).await?;
@@ -252,52 +275,44 @@ impl Resources {
         set(topic, field, draft, &self.options)
     }
 
-    pub(in crate::connector) async fn read_topic(&self, name: &TopicName) -> Result<(Topic, u64), ConnectorError> {
-        self.read_stored_topic(name).await.map(|(stored, version)| (stored.topic, version))
-    }
-
-    pub(crate) async fn read_stored_topic(&self, name: &TopicName) -> Result<(StoredTopic, u64), ConnectorError> {
-        self.catalog.read(Kind::Topic, name.as_str()).await?.ok_or_else(|| ConnectorError::not_found(name))
-    }
-
     /// Lists the topics of a project, `projects/{id}`, by name.
-    pub async fn list_topics(&self, project: &str, page: &PageRequest) -> Result<Page<TopicView>, ConnectorError> {
+    pub async fn list(&self, project: &str, page: &PageRequest) -> Result<Page<TopicView>, ConnectorError> {
         check_project(project)?;
 
         let prefix = format!("{project}/topics/");
         let page = if page.token == DELETED_TOPICS_TOKEN {
-            let deleted = self.deleted_topics_with_survivors(|topic| topic.as_str().starts_with(&prefix)).await?;
+            let deleted = self.records.deleted_topics_with_survivors(|topic| topic.as_str().starts_with(&prefix)).await?;
             Page { items: deleted.into_keys().map(blank).collect(), next_token: String::new() }
         } else {
             let listing = Listing { list: "topics", parent: project };
-            self.list(&listing, page, Kind::Topic, &prefix, |found| record::decode(found).map(Some)).await?
+            self.pager.list(&listing, page, Kind::Topic, &prefix, |found| record::decode(found).map(Some)).await?
         };
 
         let mut items = Vec::with_capacity(page.items.len());
         for topic in page.items {
-            items.push(self.topic_view(topic).await?);
+            items.push(self.view(topic).await?);
         }
         Ok(Page { items, next_token: page.next_token })
     }
 
     /// Changes the fields that `mask` names, all or none.
-    pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, ConnectorError> {
-        self.update_topic_at(&draft, mask, None).await
+    pub async fn update(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, ConnectorError> {
+        self.update_at(&draft, mask, None).await
     }
 
     /// The same, but fails as contended unless the record has the `expected` version.
-    pub(crate) async fn update_topic_at(
+    pub(crate) async fn update_at(
         &self,
         draft: &TopicDraft,
         mask: &[String],
         expected: Option<u64>,
     ) -> Result<TopicView, ConnectorError> {
-        let updated = self.update_topic_as(draft, mask, expected, true).await?;
+        let updated = self.update_as(draft, mask, expected, true).await?;
         updated.ok_or_else(|| ConnectorError::Internal("a permitted update of a topic was denied".into()))
     }
 
     /// The same for a caller who may or may not delete the project's subscriptions. `None` if the change needs that permission.
-    pub(crate) async fn update_topic_as(
+    pub(crate) async fn update_as(
         &self,
         draft: &TopicDraft,
         mask: &[String],
@@ -307,11 +322,11 @@ impl Resources {
         let name = TopicName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
         update_record(|| async {
-            let (current, version) = self.read_stored_topic(&name).await?;
+            let (current, version) = self.records.read_stored_topic(&name).await?;
             super::check_version(expected, version)?;
             let (mut merged, mut next) = (to_draft(&current.topic), current);
             if let Some(settings) = &mut merged.schema_settings
-                && self.schema_deleted(&next.topic).await?
+                && self.topic_schemas.schema_deleted(&next.topic).await?
             {
                 // Another schema may have the name by now; the topic follows it only once it is named again.
                 settings.schema = DELETED_SCHEMA.to_owned();
@@ -322,13 +337,13 @@ impl Resources {
                 if field == Field::Labels {
                     spelling::check_update(Holder::Topic, &before.labels, &merged.labels)?;
                 }
-                self.set_topic_field(&mut next, field, &merged).await?;
+                self.set_field(&mut next, field, &merged).await?;
                 if field == Field::Labels && !next.check_expiry(&before.labels, may_delete, self.broker.now_ms())? {
                     return Ok(Some(None));
                 }
             }
-            self.check_locales(&before.message_transforms, &next.topic.message_transforms)?;
-            self.check_new_transforms(Some(&before), &next.topic).await?;
+            self.locales.check(&before.message_transforms, &next.topic.message_transforms)?;
+            self.dead_letter_topics.check_new_transforms(Some(&before), &next.topic).await?;
             if next.topic.kms_key_name != before.kms_key_name {
                 self.encryption.accept(&next.topic, &mut next.key_history)?;
             }
@@ -337,21 +352,11 @@ impl Resources {
                 return Ok(None);
             }
             if paths.iter().any(|path| path.field == Field::Retention) {
-                self.align_subscriptions_of(&next.topic).await?;
+                self.retention.align_subscriptions_of(&next.topic).await?;
             }
-            Ok(Some(Some(self.topic_view(next).await?)))
+            Ok(Some(Some(self.view(next).await?)))
         })
         .await
-    }
-
-    /// Writes a topic's record again as it is, so that other nodes read it, and what it names, before they take its next
-    /// message. One that is gone needs nothing, nor does one that another client has written meanwhile.
-    pub(in crate::connector) async fn renew_topic(&self, name: &TopicName) -> Result<(), ConnectorError> {
-        let (topic, version) = match self.read_stored_topic(name).await {
-            Err(ConnectorError::NotFound(_)) => return Ok(()),
-            found => found?,
-        };
-        was_written(self.catalog.change(written(&topic, Expect::Version(version))?).await).map(drop)
     }
 
     /// Stores the history unless the topic has changed since `entry` was read. Either way, the caller must look the topic up again.
@@ -363,7 +368,7 @@ impl Resources {
         let name = &entry.topic.name;
         self.catalog.forget_topic(name.as_str());
 
-        let (stored, version) = self.read_stored_topic(name).await?;
+        let (stored, version) = self.records.read_stored_topic(name).await?;
         if version != entry.version {
             return Ok(());
         }
@@ -372,85 +377,60 @@ impl Resources {
     }
 
     /// Lets a topic accept messages if this command has marked it as incomplete.
-    pub(crate) async fn complete_topic(&self, name: &TopicName, command: &str) -> Result<(), ConnectorError> {
+    pub(crate) async fn complete(&self, name: &TopicName, command: &str) -> Result<(), ConnectorError> {
         update_record(|| async {
-            let (mut stored, version) = self.read_stored_topic(name).await?;
+            let (mut stored, version) = self.records.read_stored_topic(name).await?;
             if stored.topic.labels.remove(INCOMPLETE_LABEL).is_none_or(|marked_by| marked_by != command) {
                 return Ok(Some(()));
             }
 
             // Subscriptions that survived a restored topic are subject to its retention again.
-            self.align_subscriptions_of(&stored.topic).await?;
+            self.retention.align_subscriptions_of(&stored.topic).await?;
             Ok(was_written(self.catalog.change(written(&stored, Expect::Version(version))?).await)?.then_some(()))
         })
         .await
     }
 
     /// Deletes a topic. Its subscriptions live on with the messages they have and nothing new.
-    pub async fn delete_topic(&self, name: &TopicName) -> Result<(), ConnectorError> {
+    pub async fn delete(&self, name: &TopicName) -> Result<(), ConnectorError> {
         update_record(|| async {
-            let (topic, version) = self.read_topic(name).await?;
+            let (topic, version) = self.records.read_topic(name).await?;
             let effect = Effect::CloseTopic(topic_ref(name, topic.incarnation));
-            let delete = self.delete_record(Kind::Topic, name.as_str(), version, effect);
-            Ok(self.undoably(Action::DeleteTopic, name.as_str(), delete).await?.then_some(()))
+            let delete = self.records.delete(Kind::Topic, name.as_str(), version, effect);
+            Ok(self.undo.undoably(Action::DeleteTopic, name.as_str(), delete).await?.then_some(()))
         })
         .await
     }
 
-    /// Deletes a record with its effect, or without it when the broker does not know what it is about, so that a record can
-    /// always be removed. False when another change came first.
-    pub(in crate::connector) async fn delete_record(
-        &self,
-        kind: Kind,
-        name: &str,
-        version: u64,
-        effect: Effect,
-    ) -> Result<bool, ConnectorError> {
-        for effect in [effect, Effect::None] {
-            let change = Change::new(kind, name.to_owned(), Expect::Version(version), None, effect);
-            match self.catalog.change(change).await {
-                Ok(_) => {
-                    self.remove_policy_of(name).await;
-                    return Ok(true);
-                }
-                Err(EngineError::Gone) => {}
-                Err(EngineError::Conflict(_)) => return Ok(false),
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(false)
-    }
-
     /// Lists the names of the subscriptions attached to a topic, wherever they are.
-    pub async fn list_topic_subscriptions(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, ConnectorError> {
+    pub async fn list_subscriptions(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, ConnectorError> {
         if page.token == DELETED_TOPICS_TOKEN {
-            let survivors = self.deleted_topics_with_survivors(|topic| topic == name).await?.into_values().flatten();
+            let survivors = self.records.deleted_topics_with_survivors(|topic| topic == name).await?.into_values().flatten();
             return Ok(Page { items: survivors.map(|name| name.to_string()).collect(), next_token: String::new() });
         }
 
         let listing = Listing { list: "topic subscriptions", parent: name.as_str() };
-        let Window { size, after } = listing.open(self.keyring.current(), page)?;
-        let (topic, _) = self.read_topic(name).await?;
+        let Window { size, after } = listing.open(self.pager.secret(), page)?;
+        let (topic, _) = self.records.read_topic(name).await?;
         let mut items = match self.broker.list_attached(&topic_ref(name, topic.incarnation), &after, size + 1).await {
             Err(EngineError::Gone) => return Err(ConnectorError::not_found(name)),
             names => names?,
         };
         let more = items.len() > size;
         items.truncate(size);
-        let next_token =
-            items.last().filter(|_| more).map(|last| listing.token(self.keyring.current(), last)).unwrap_or_default();
+        let next_token = items.last().filter(|_| more).map(|last| listing.token(self.pager.secret(), last)).unwrap_or_default();
         Ok(Page { items, next_token })
     }
 
     /// Lists the names of a topic's snapshots, wherever they are.
-    pub async fn list_topic_snapshots(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, ConnectorError> {
-        let (topic, _) = self.read_topic(name).await?;
+    pub async fn list_snapshots(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, ConnectorError> {
+        let (topic, _) = self.records.read_topic(name).await?;
         let listing = Listing { list: "topic snapshots", parent: name.as_str() };
         let now_ms = self.broker.now_ms();
         let of_topic = |snapshot: &Snapshot| {
             snapshot.topic_incarnation == topic.incarnation && snapshot.topic == topic.name && snapshot.expire_time_ms > now_ms
         };
         let read = |found: &_| Ok(Some(record::decode::<Snapshot>(found)?).filter(of_topic).map(|s| s.name.to_string()));
-        self.list(&listing, page, Kind::Snapshot, "projects/", read).await
+        self.pager.list(&listing, page, Kind::Snapshot, "projects/", read).await
     }
 }

@@ -2,25 +2,33 @@
 
 use std::sync::Arc;
 
-use super::{Resources, listing::check_project};
+use super::{catalog::Catalog, listing::check_project, locales::Locales};
 use crate::{
     budget::Reservation,
     connector::{
-        ConnectorError,
+        ConnectorConfig, ConnectorError,
         draft::TransformDraft,
-        transforms::{TrialOf, Tried, pipeline},
+        transforms::{Transforms, TrialOf, Tried, pipeline},
     },
     model::EncodedMessage,
 };
 
-impl Resources {
-    pub async fn validate_transform(&self, project: &str, draft: &TransformDraft) -> Result<(), ConnectorError> {
+/// Checks and runs transforms, and stores nothing.
+pub(crate) struct TransformTrials {
+    pub(super) options: Arc<ConnectorConfig>,
+    pub(super) transforms: Arc<Transforms>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) locales: Arc<Locales>,
+}
+
+impl TransformTrials {
+    pub async fn validate(&self, project: &str, draft: &TransformDraft) -> Result<(), ConnectorError> {
         check_project(project)?;
         let enabled = TransformDraft { disabled: false, ..draft.clone() };
-        self.check_locales(&[], &[self.transforms.check(project, "message_transform", &enabled).await?])
+        self.locales.check(&[], &[self.transforms.check(project, "message_transform", &enabled).await?])
     }
 
-    pub async fn try_transforms(
+    pub async fn run(
         &self,
         project: &str,
         of: TrialOf,
@@ -31,11 +39,15 @@ impl Resources {
         check_project(project)?;
         let message = self.options.scan(message.wire().clone())?;
         let transforms = match of {
-            TrialOf::Topic(name) => self.topic(&name).await?.transforms.clone(),
-            TrialOf::Subscription(name) => self.subscription(&name).await?.transforms.clone(),
+            TrialOf::Topic(name) => {
+                self.catalog.topic(&name).await?.ok_or_else(|| ConnectorError::not_found(&name))?.transforms.clone()
+            }
+            TrialOf::Subscription(name) => {
+                self.catalog.subscription(&name).await?.ok_or_else(|| ConnectorError::not_found(&name))?.transforms.clone()
+            }
             TrialOf::Transforms(drafts) => {
                 let transforms = self.transforms.check_all(project, &drafts).await?;
-                self.check_locales(&[], &transforms)?;
+                self.locales.check(&[], &transforms)?;
                 pipeline(&transforms)
             }
         };

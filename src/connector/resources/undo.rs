@@ -15,7 +15,7 @@ mod tombstones;
 mod unpurged;
 mod usage;
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use tonic::Code;
 
@@ -25,22 +25,33 @@ pub(crate) use self::{
     record::{Action, DeletedSchema, LEFTOVER_ACTOR, PREFIX, RecordedChange, UndoRecord},
     stage::{Restored, Stage},
 };
-use super::Resources;
+use super::{catalog::Catalog, policies::Policies, records::Records};
 use crate::{
-    audit::{self, Actor, method},
-    broker::{Kind, QueueStats, engine::pages::Pages},
+    audit::{self, Actor, AuditLog, method},
+    broker::{Engine, Kind, QueueStats, engine::pages::Pages},
     connector::{ConnectorError, record::decode},
     model::Subscription,
 };
 
-impl Resources {
-    pub(crate) fn undo_window_ms(&self) -> u64 {
-        self.options.undo_window.as_millis() as u64
+/// Writes and reads the records of changes. [`Cleanup`] ends them.
+pub(crate) struct Undo {
+    pub(super) broker: Arc<dyn Engine>,
+    /// For how long a change can be undone. Zero turns undo off.
+    pub(super) window: Duration,
+    pub(super) audit_log: AuditLog,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) policies: Arc<Policies>,
+    pub(super) records: Arc<Records>,
+}
+
+impl Undo {
+    pub(crate) fn window_ms(&self) -> u64 {
+        self.window.as_millis() as u64
     }
 
     /// An undo extends its record's deadline, so the record can outlive those of later changes to its resource.
     pub(crate) fn is_undone_past_window(&self, change: &RecordedChange) -> bool {
-        matches!(change.stage, Stage::Undone { .. }) && change.at_ms + self.undo_window_ms() <= self.broker.now_ms()
+        matches!(change.stage, Stage::Undone { .. }) && change.at_ms + self.window_ms() <= self.broker.now_ms()
     }
 
     /// Whether the change of a pending record has taken effect.
@@ -54,7 +65,7 @@ impl Resources {
             Action::DeleteSubscription | Action::DeleteTopic => Ok(false),
             Action::Detach => Ok(decode::<Subscription>(&found)?.detached),
             Action::Purge { time_ms } => {
-                let stats = self.backlog(&decode::<Subscription>(&found)?.name).await?;
+                let stats = self.records.backlog(&decode::<Subscription>(&found)?.name).await?;
                 Ok(!has_message_before(&stats, time_ms.min(change.at_ms)))
             }
         }
@@ -90,18 +101,18 @@ impl Resources {
     }
 
     /// The whole record as it is now.
-    async fn read_undo_record(&self, change: &RecordedChange) -> Result<Option<UndoRecord>, ConnectorError> {
+    async fn read_record(&self, change: &RecordedChange) -> Result<Option<UndoRecord>, ConnectorError> {
         let found = self.broker.get(Kind::Snapshot, &change.record_name).await?;
         Ok(found.as_ref().map(UndoRecord::decode).transpose()?.filter(|record| record.change.id() == change.id()))
     }
 
     async fn read_unchanged(&self, change: &RecordedChange) -> Result<Option<UndoRecord>, ConnectorError> {
-        Ok(self.read_undo_record(change).await?.filter(|record| record.change.version == change.version))
+        Ok(self.read_record(change).await?.filter(|record| record.change.version == change.version))
     }
 
     /// The changes within their deadlines, newest first. One whose outcome cannot be read is included, or an undo would select an
     /// earlier change of its resource.
-    pub(crate) async fn list_undo_records(&self) -> Result<Vec<UndoRecord>, ConnectorError> {
+    pub(crate) async fn list_records(&self) -> Result<Vec<UndoRecord>, ConnectorError> {
         let now_ms = self.broker.now_ms();
         let mut listed = Vec::new();
         let mut pages = Pages::new(self.broker.as_ref(), Kind::Snapshot, PREFIX);

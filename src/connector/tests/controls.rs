@@ -28,7 +28,7 @@ async fn an_invalid_label_from_an_earlier_release_is_kept_and_has_no_effect() {
     rig.connector.resources.catalog.change(change).await.unwrap();
 
     set_labels(&rig.connector, &[invalid, ("team", "shop")]).await.unwrap();
-    rig.connector.resources.set_paused(&subscription.name, true).await.unwrap();
+    rig.connector.resources.subscriptions.set_paused(&subscription.name, true).await.unwrap();
     let entry = rig.connector.resources.subscription(&subscription.name).await.unwrap();
     assert!(entry.controls.is_paused && entry.controls.max_outstanding.is_none());
     assert!(matches!(set_labels(&rig.connector, &[(invalid.0, "some")]).await, Err(Error::Argument(_))));
@@ -49,7 +49,7 @@ async fn a_pause_does_not_count_toward_expiration() {
     // Earlier releases decide by this time alone.
     let queue = rig.connector.resources.subscription(&name).await.unwrap().queue.clone();
     assert_eq!(rig.broker.stats(&queue).await.unwrap().last_active_ms, START_MS + 40 * DAY_MS);
-    rig.connector.resources.set_paused(&name, false).await.unwrap();
+    rig.connector.resources.subscriptions.set_paused(&name, false).await.unwrap();
     assert!(exists_after(6).await);
     assert!(!exists_after(2).await);
 }

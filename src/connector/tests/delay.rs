@@ -147,7 +147,7 @@ impl Site {
     }
 
     async fn entry(&self) -> SubscriptionEntry {
-        let (stored, version) = self.node().resources.read_stored(&self.name()).await.unwrap();
+        let (stored, version) = self.node().resources.records.read_stored_subscription(&self.name()).await.unwrap();
         SubscriptionEntry::new(stored, version).unwrap()
     }
 

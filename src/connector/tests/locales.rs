@@ -19,7 +19,7 @@ async fn a_stored_function_is_kept_and_reported_but_cannot_be_changed() {
     let topic = |message_transforms| TopicDraft { message_transforms, ..topic_draft("t11") };
     let subscription = |message_transforms| SubscriptionDraft { message_transforms, ..subscription_draft("s11", "t11") };
     let earlier = rig.second_node().await;
-    earlier.resources.treat_functions_as_stored();
+    earlier.resources.locales.treat_functions_as_stored();
     earlier.create_topic(topic(transforms(CODE, false))).await.unwrap();
     earlier.create_subscription(subscription(transforms(CODE, false))).await.unwrap();
 
@@ -40,7 +40,7 @@ async fn a_stored_function_is_kept_and_reported_but_cannot_be_changed() {
         let expected = ["In the function f, toLocaleString does not support this value of timeZone (line 1)."];
         findings.iter().any(|finding| finding.cause.name == "transform_locale_unsupported" && finding.evidence == expected)
     };
-    let (stored, _) = node.resources.read_stored_topic(&topic_name("t11")).await.unwrap();
+    let (stored, _) = node.resources.records.read_stored_topic(&topic_name("t11")).await.unwrap();
     assert!(is_named(diagnosis::topic::findings(&stored, &node.encryption)));
     assert!(is_named(node.diagnostics.diagnose(&subscription_name("s11"), Reveal::default()).await.unwrap().findings));
 }

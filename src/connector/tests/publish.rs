@@ -45,7 +45,7 @@ async fn the_results_of_filters_count_against_the_memory_budget() {
         rig.connector.create_subscription(draft).await.unwrap();
     }
     let topic = topic_name("t11");
-    let pools = &rig.connector.resources.pools;
+    let pools = &rig.connector.pools;
     let reserve = |bytes| {
         Some(Reservation::new(pools, RequestKind::Other))
             .filter(|other| other.grow(bytes, || Some(topic.as_str().to_owned())).is_ok())
@@ -190,7 +190,7 @@ async fn a_damaged_subscription_record_stops_publishing_rather_than_losing_its_m
     let body = Some(Bytes::from_static(b"{\"format\":9}"));
     let change = crate::broker::Change::new(kind, name, Expect::Version(version), body, Effect::None);
     rig.broker.change(change).await.unwrap();
-    rig.connector.resources.forget_subscription(&subscription.name);
+    rig.connector.resources.catalog.forget_subscription(subscription.name.as_str());
     let Err(Error::Internal(text)) = rig.connector.publish(&topic_name("t11"), vec![message("a")]).await else {
         panic!("published")
     };

@@ -38,7 +38,7 @@ async fn held_bytes(rig: &Rig, change: &RecordedChange) -> u64 {
 /// A deletion whose node fails after it has written the record.
 async fn interrupt_deletion(rig: &Rig, name: &SubscriptionName) {
     let failing = async { Err(ConnectorError::Closing) };
-    requested(rig.connector.resources.undoably(Action::DeleteSubscription, name.as_str(), failing)).await.unwrap_err();
+    requested(rig.connector.resources.undo.undoably(Action::DeleteSubscription, name.as_str(), failing)).await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
@@ -61,7 +61,7 @@ async fn an_interrupted_deletion_that_took_effect_stops_keeping_later_messages()
 async fn a_deletion_that_failed_is_not_listed_and_is_forgotten() {
     let rig = rig().await;
     interrupt_deletion(&rig, &rig.subscription("sub", |_| {}).await).await;
-    assert!(rig.connector.resources.list_undo_records().await.unwrap().is_empty());
+    assert!(rig.connector.resources.undo.list_records().await.unwrap().is_empty());
 
     sleep(Duration::from_secs(50)).await;
     assert_eq!(records(&rig).await.len(), 1);
@@ -78,12 +78,12 @@ async fn a_purge_whose_outcome_cannot_be_read_is_listed() {
     rig.pass(Duration::from_secs(1));
 
     let purge = Action::Purge { time_ms: rig.connector.engine().now_ms() };
-    requested(resources.undoably(purge, name.as_str(), async { Err(ConnectorError::Closing) })).await.unwrap_err();
-    assert!(resources.list_undo_records().await.unwrap().is_empty());
+    requested(resources.undo.undoably(purge, name.as_str(), async { Err(ConnectorError::Closing) })).await.unwrap_err();
+    assert!(resources.undo.list_records().await.unwrap().is_empty());
 
     let unreadable = format!(r#"{{"resource": {{"incarnation": {}}}}}"#, records(&rig).await[0].resource_incarnation);
     rig.change(Kind::Subscription, name.as_str(), Some(unreadable.into()), Effect::None).await;
-    assert_eq!(resources.list_undo_records().await.unwrap().len(), 1);
+    assert_eq!(resources.undo.list_records().await.unwrap().len(), 1);
 }
 
 /// A deletion that takes effect after `meanwhile`.
@@ -103,7 +103,7 @@ async fn delete_after(rig: &Rig, name: &SubscriptionName, meanwhile: impl Future
         rig.delete(name).await;
         ended.send(()).unwrap();
     };
-    tokio::join!(requested(resources.undoably(Action::DeleteSubscription, name.as_str(), change)), deletion).0.unwrap();
+    tokio::join!(requested(resources.undo.undoably(Action::DeleteSubscription, name.as_str(), change)), deletion).0.unwrap();
 }
 
 async fn stages(rig: &Rig) -> Vec<Stage> {
@@ -126,7 +126,7 @@ async fn a_change_that_is_discarded_before_its_confirmation_leaves_a_record() {
     let rig = rig().await;
     let discard_pending = async || {
         let pending = records(&rig).await.into_iter().find(RecordedChange::is_pending).unwrap();
-        assert!(rig.connector.resources.discard_change(&pending).await.unwrap());
+        assert!(rig.connector.undo_cleanup.discard_change(&pending).await.unwrap());
     };
 
     delete_after(&rig, &rig.subscription("running", |_| {}).await, discard_pending()).await;
@@ -146,7 +146,7 @@ async fn a_retry_takes_over_the_snapshot_of_its_first_attempt() {
     interrupt_deletion(&rig, &name).await;
     let first = records(&rig).await.remove(0);
 
-    requested(rig.connector.resources.delete_subscription(&name)).await.unwrap();
+    requested(rig.connector.resources.subscriptions.delete(&name)).await.unwrap();
     let all = records(&rig).await;
     assert_eq!(all.iter().map(|found| (found.id(), &found.stage)).collect::<Vec<_>>(), [(first.id(), &Stage::Ready)]);
 }
@@ -177,15 +177,15 @@ async fn subscriptions_with_one_message_displace_neither_a_larger_backlog_nor_it
     let valuable = rig.subscription("valuable", |_| {}).await;
     let topic = resources.subscription(&valuable).await.unwrap().subscription.topic.clone();
     rig.publish(&["a", "b"]).await;
-    requested(resources.delete_subscription(&valuable)).await.unwrap();
+    requested(resources.subscriptions.delete(&valuable)).await.unwrap();
 
     for number in 0..1010 {
         rig.pass(Duration::from_millis(1));
         let name = rig.subscription(&format!("sub{number}"), |_| {}).await;
         rig.publish(&["longer than the whole backlog of the first subscription"]).await;
-        requested(resources.delete_subscription(&name)).await.unwrap();
+        requested(resources.subscriptions.delete(&name)).await.unwrap();
     }
-    requested(resources.delete_topic(&topic)).await.unwrap();
+    requested(resources.topics.delete(&topic)).await.unwrap();
 
     sleep(Duration::from_secs(5)).await;
     let names: Vec<_> = records(&rig).await.into_iter().map(|found| found.resource_name).collect();
@@ -201,7 +201,7 @@ async fn empty_subscriptions_displace_neither_a_backlog_nor_the_last_change_of_i
         if number == 0 {
             rig.publish(&["valuable"]).await;
         }
-        requested(rig.connector.resources.delete_subscription(&name)).await.unwrap();
+        requested(rig.connector.resources.subscriptions.delete(&name)).await.unwrap();
         rig.pass(Duration::from_millis(1));
     }
 
@@ -218,20 +218,20 @@ async fn short_lived_resources_displace_neither_a_topic_with_survivors_nor_a_par
 
     let survived = rig.topic("survived").await;
     rig.subscription_on("survivor", "survived", |_| {}).await;
-    requested(resources.delete_topic(&survived)).await.unwrap();
+    requested(resources.topics.delete(&survived)).await.unwrap();
 
     let busy = rig.subscription("busy", |_| {}).await;
     let destroyed = resources.subscription(&busy).await.unwrap().subscription.topic.clone();
     rig.publish(&["a", "b"]).await;
     let idle = rig.subscription("idle", |_| {}).await;
     for name in [&busy, &idle] {
-        requested(resources.delete_subscription(name)).await.unwrap();
+        requested(resources.subscriptions.delete(name)).await.unwrap();
     }
-    requested(resources.delete_topic(&destroyed)).await.unwrap();
+    requested(resources.topics.delete(&destroyed)).await.unwrap();
 
     for number in 0..1010 {
         rig.pass(Duration::from_millis(1));
-        requested(resources.delete_topic(&rig.topic(&format!("scratch{number}")).await)).await.unwrap();
+        requested(resources.topics.delete(&rig.topic(&format!("scratch{number}")).await)).await.unwrap();
     }
 
     sleep(Duration::from_secs(6)).await;
@@ -249,17 +249,17 @@ async fn empty_subscriptions_do_not_rank_by_the_backlog_of_a_sibling() {
     let destroyed = rig.topic("destroyed").await;
     let billing = rig.subscription_on("billing", "destroyed", |_| {}).await;
     rig.publish_to("destroyed", vec![EncodedMessage::encode(b"a", [], "")]).await;
-    requested(resources.delete_subscription(&billing)).await.unwrap();
-    requested(resources.delete_topic(&destroyed)).await.unwrap();
+    requested(resources.subscriptions.delete(&billing)).await.unwrap();
+    requested(resources.topics.delete(&destroyed)).await.unwrap();
 
     let collector = rig.subscription("collector", |_| {}).await;
     let scratch = resources.subscription(&collector).await.unwrap().subscription.topic.clone();
     rig.publish(&["a", "b"]).await;
     for number in 0..1010 {
-        requested(resources.delete_subscription(&rig.subscription(&format!("sub{number}"), |_| {}).await)).await.unwrap();
+        requested(resources.subscriptions.delete(&rig.subscription(&format!("sub{number}"), |_| {}).await)).await.unwrap();
     }
-    requested(resources.delete_subscription(&collector)).await.unwrap();
-    requested(resources.delete_topic(&scratch)).await.unwrap();
+    requested(resources.subscriptions.delete(&collector)).await.unwrap();
+    requested(resources.topics.delete(&scratch)).await.unwrap();
 
     sleep(Duration::from_secs(6)).await;
     let names: Vec<_> = records(&rig).await.into_iter().map(|found| found.resource_name).collect();

@@ -24,11 +24,11 @@ use crate::{
 pub(crate) async fn inspect(connector: &Connector, resource: &Archived) -> Result<Found, ConnectorError> {
     let resources = &connector.resources;
     if resources.broker.get(resource.kind(), resource.name()).await?.is_none() {
-        return resources.check_archived(resource).await.map(|()| Found::Nothing);
+        return resources.restorer.check(resource).await.map(|()| Found::Nothing);
     }
     let Archived::Subscription(archived) = resource else { return Ok(Found::SchemaOrTopic) };
 
-    let (stored, _) = resources.read_stored(&archived.subscription.name).await?;
+    let (stored, _) = resources.records.read_stored_subscription(&archived.subscription.name).await?;
     let subscription = &stored.subscription;
     let topic = resources.broker.get(Kind::Topic, subscription.topic.as_str()).await?;
     let has_topic = topic.and_then(|topic| topic.incarnation()) == Some(subscription.topic_incarnation);
@@ -39,7 +39,7 @@ pub(crate) async fn inspect(connector: &Connector, resource: &Archived) -> Resul
         filter: subscription.filter.clone(),
         deliver_at: subscription.labels.get(DELIVER_AT_LABEL).cloned(),
         is_ordered: subscription.enable_message_ordering,
-        backlog: resources.backlog(&subscription.name).await?.undelivered_messages,
+        backlog: resources.records.backlog(&subscription.name).await?.undelivered_messages,
         is_sending: stored.is_sending(),
     }))
 }
@@ -122,12 +122,12 @@ fn within<'a>(recipient: &'a Recipient, range: &'a Range<u32>) -> impl Iterator<
 }
 
 async fn check_exists(connector: &Connector, name: &SubscriptionName, incarnation: u64) -> Result<(), ConnectorError> {
-    let (stored, _) = connector.resources.read_stored(name).await?;
+    let (stored, _) = connector.resources.records.read_stored_subscription(name).await?;
     if stored.subscription.incarnation != incarnation {
         return Err(ConnectorError::Text(format!("{name} was deleted during the restore.")));
     }
 
     // A long restore must not let its target expire.
-    connector.resources.record_use(incarnation);
+    connector.resources.uses.record_use(incarnation);
     Ok(())
 }

@@ -25,7 +25,7 @@ impl Plan {
 
         let mut incarnations = Vec::new();
         for step in &mut self.steps {
-            step.record = resources.begin_undo(step.record.clone(), step.target.name()).await?.ok_or_else(interfered)?;
+            step.record = resources.undo.begin_undo(step.record.clone(), step.target.name()).await?.ok_or_else(interfered)?;
             incarnations.push(create(&connector, step).await?);
         }
 
@@ -68,14 +68,14 @@ impl Plan {
         let filter = step.subscription().map_or("", |subscription| &subscription.filter);
         let problems = if step.record.change.id() == self.chosen_id { self.problems() } else { step.describe_problems() };
 
-        let finished = connector.resources.finish_undo(step.record.clone(), step.target.name(), filter, restored, problems);
+        let finished = connector.resources.undo.finish_undo(step.record.clone(), step.target.name(), filter, restored, problems);
         if finished.await? { Ok(()) } else { Err(interfered()) }
     }
 
     /// Lets a restored topic accept messages.
     async fn complete_topic(&self, connector: &Connector) -> Result<(), ConnectorError> {
         let Archived::Topic(stored) = &self.steps[0].target else { return Ok(()) };
-        connector.resources.complete_topic(&stored.topic.name, BY_UNDO).await
+        connector.resources.topics.complete(&stored.topic.name, BY_UNDO).await
     }
 }
 
@@ -86,15 +86,15 @@ async fn create(connector: &Connector, step: &Step) -> Result<u64, ConnectorErro
         (Found::Subscription(existing), _) => return Ok(existing.incarnation),
         (Found::SchemaOrTopic, _) => return Ok(0),
         (Found::Nothing, Archived::Subscription(stored)) if step.replaces => {
-            resources.delete_detached(&stored.subscription.name).await?;
+            resources.subscriptions.delete_detached(&stored.subscription.name).await?;
         }
         (Found::Nothing, _) => {}
     }
 
     if let Some(schema) = step.schema.clone() {
-        resources.recreate(Archived::Schema(schema.definition), schema.policy, None).await?;
+        resources.restorer.recreate(Archived::Schema(schema.definition), schema.policy, None).await?;
     }
 
     let former = (!step.survivors.is_empty()).then_some(step.record.change.resource_incarnation);
-    resources.recreate(step.target.clone(), step.policy.clone(), former).await
+    resources.restorer.recreate(step.target.clone(), step.policy.clone(), former).await
 }

@@ -16,7 +16,7 @@ pub(super) async fn policy_for(
 ) -> Result<Option<AccessPolicy>, ConnectorError> {
     let change = &record.change;
     let found = connector.engine().get(change.action.kind(), &change.resource_name).await?;
-    let current = if found.is_some() { connector.resources.policy_if_set(&change.resource_name).await? } else { None };
+    let current = if found.is_some() { connector.resources.policies.get_if_set(&change.resource_name).await? } else { None };
 
     let policy = if found.and_then(|found| found.incarnation()) == Some(change.resource_incarnation) {
         current

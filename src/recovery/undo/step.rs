@@ -149,14 +149,14 @@ impl Step {
         }
 
         // A detached subscription can still be changed. The record gets its current state, in case the undo is interrupted.
-        let (mut current, _) = connector.resources.read_stored(&target.subscription.name).await?;
+        let (mut current, _) = connector.resources.records.read_stored_subscription(&target.subscription.name).await?;
         current.subscription.detached = false;
         self.record.resource = Archived::Subscription(Box::new(current));
         self.record.policy.clone_from(&self.policy);
 
         self.target = adapted(self.record.resource.clone(), options)?;
         self.found = Found::Nothing;
-        connector.resources.check_archived(&self.target).await
+        connector.resources.restorer.check(&self.target).await
     }
 
     async fn inspect_messages(&mut self, connector: &Connector) -> Result<(), ConnectorError> {
@@ -168,7 +168,7 @@ impl Step {
             && !self.is_renamed()
             && change.takes_space()
         {
-            let backlog = connector.resources.backlog(&target.name).await?;
+            let backlog = connector.resources.records.backlog(&target.name).await?;
             self.may_duplicate |= change.overlaps(&backlog);
         }
 

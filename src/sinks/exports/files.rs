@@ -103,7 +103,7 @@ fn name(config: &CloudStorage, time_ms: u64) -> Result<String, Fault> {
 
 pub(super) async fn check(job: Job<'_>, config: &CloudStorage) -> Result<(), Fault> {
     let store = job.exports.mapping.read().bucket(config, job.subscription.name.project())?;
-    store.check(&name(config, job.resources.broker.now_ms())?).await?;
+    store.check(&name(config, job.broker.now_ms())?).await?;
     if uses_topic_schema(config) && matches!(job.find_schema(&[]).await?, SchemaLookup::TopicDeleted) {
         return Ok(());
     }
@@ -121,7 +121,7 @@ pub(super) async fn write(
     outcomes: &mut Outcomes,
 ) -> Result<(), Fault> {
     if messages.len() > open.owners.len() {
-        let (format, now_ms) = (format(job, config, messages).await?, job.resources.broker.now_ms());
+        let (format, now_ms) = (format(job, config, messages).await?, job.broker.now_ms());
         let new: Vec<_> = messages[open.owners.len()..].iter().map(|leased| leased.message.clone()).collect();
         let (mut files, mut decided) = (std::mem::take(open), Outcomes::new(messages.len(), format.is_ordered));
         (*open, *outcomes) = job

@@ -183,7 +183,7 @@ impl<const FILES: bool> SerialSink for Exporter<FILES> {
         self.exports.findings.lock().remove(&self.subscription.queue.incarnation);
         let Some((name, _)) = self.state.lock().await.checked.take() else { return };
         let incarnation = self.subscription.queue.incarnation;
-        let is_over = match self.connector.resources.read_stored(&name).await {
+        let is_over = match self.connector.resources.records.read_stored_subscription(&name).await {
             Ok((stored, _)) => {
                 stored.subscription.incarnation != incarnation || stored.subscription.detached || stored.export.is_none()
             }
@@ -249,7 +249,8 @@ impl<const FILES: bool> Exporter<FILES> {
         let SubscriptionEntry { subscription, export, .. } = entry;
         Job {
             exports: &self.exports,
-            resources: &self.connector.resources,
+            broker: self.connector.engine().as_ref(),
+            schemas: &self.connector.resources.topic_schemas,
             pools: self.connector.pools(),
             subscription,
             export,

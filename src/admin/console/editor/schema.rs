@@ -34,7 +34,7 @@ impl Editable for SchemaView {
     }
 
     async fn read(connector: &Connector, name: &str) -> Result<Self, Failure> {
-        Ok(connector.resources.get_schema(name, Detail::Full).await?)
+        Ok(connector.resources.schemas.get(name, Detail::Full).await?)
     }
 
     async fn save(context: &Context, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
@@ -44,16 +44,16 @@ impl Editable for SchemaView {
         let kind = Some(current.map_or(chosen, |current| current.resource.kind));
         let draft = DefinitionDraft { kind, text: form.verbatim("definition").into(), compiled: None };
         match current {
-            Some(current) => connector.resources.commit_schema_at(&name, draft, Some(current.version)).await?,
+            Some(current) => connector.resources.schemas.commit_at(&name, draft, Some(current.version)).await?,
             None => {
                 let _creating = context.requester()?.admit(&Requirements::create(Kind::Schema, name.as_str())).await?;
-                connector.resources.create_schema(&format!("projects/{}", name.project()), name.id(), draft).await?
+                connector.resources.schemas.create(&format!("projects/{}", name.project()), name.id(), draft).await?
             }
         };
         Ok(())
     }
 
     async fn delete(connector: &Connector, name: &str) -> Result<(), Failure> {
-        Ok(connector.resources.delete_schema(&SchemaName::parse(name)?).await?)
+        Ok(connector.resources.schemas.delete(&SchemaName::parse(name)?).await?)
     }
 }

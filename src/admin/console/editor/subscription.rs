@@ -60,7 +60,7 @@ impl Editable for Stored {
     }
 
     async fn read(connector: &Connector, name: &str) -> Result<Self, Failure> {
-        Ok(connector.resources.read_stored(&SubscriptionName::parse(name)?).await?.0)
+        Ok(connector.resources.records.read_stored_subscription(&SubscriptionName::parse(name)?).await?.0)
     }
 
     async fn save(context: &Context, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
@@ -75,7 +75,7 @@ impl Editable for Stored {
             requester.update_subscription(resources, draft, &mask, Some(current.version)).await
         } else {
             let _creating = requester.admit(&Requirements::create_subscription(&draft)).await?;
-            resources.create_subscription(draft).await.map_err(AdmissionError::from)
+            resources.subscriptions.create(draft).await.map_err(AdmissionError::from)
         };
 
         match saved {
@@ -89,7 +89,7 @@ impl Editable for Stored {
     }
 
     async fn delete(connector: &Connector, name: &str) -> Result<(), Failure> {
-        Ok(connector.resources.delete_subscription(&SubscriptionName::parse(name)?).await?)
+        Ok(connector.resources.subscriptions.delete(&SubscriptionName::parse(name)?).await?)
     }
 }
 
@@ -99,7 +99,7 @@ async fn explain_missing(context: &Context, form: &Form, project: &str, error: C
         let topic: Option<TopicName> = form.resource(field, project).unwrap_or_default();
         if let Some(topic) = topic
             && error == ConnectorError::not_found(&topic)
-            && context.connector.resources.read_stored_topic(&topic).await.is_err()
+            && context.connector.resources.records.read_stored_topic(&topic).await.is_err()
         {
             return Problem::from(error).reworded(field, form.label(field), &format!("{topic} does not exist"));
         }

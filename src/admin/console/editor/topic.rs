@@ -64,7 +64,7 @@ impl Editable for TopicView {
         let is_renewed = form.update_mask().is_empty()
             || context.is_browser()
                 && context.access.held(schema).await.contains(Permission::SchemasAttach)
-                && context.connector.resources.get_schema(schema, Detail::Basic).await.is_ok();
+                && context.connector.resources.schemas.get(schema, Detail::Basic).await.is_ok();
 
         if let Some(field) = form.fields.iter_mut().find(|field| field.name == "schema") {
             field.is_renewed = is_renewed;
@@ -74,7 +74,7 @@ impl Editable for TopicView {
     }
 
     async fn read(connector: &Connector, name: &str) -> Result<Self, Failure> {
-        Ok(connector.resources.get_topic(&TopicName::parse(name)?).await?)
+        Ok(connector.resources.topics.get(&TopicName::parse(name)?).await?)
     }
 
     async fn save(context: &Context, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
@@ -103,13 +103,13 @@ impl Editable for TopicView {
             requester.update_topic(resources, draft, &mask, Some(current.version)).await.map_err(Problem::from)
         } else {
             let _creating = requester.admit(&Requirements::create_topic(&draft)).await?;
-            resources.create_topic(draft).await.map_err(Problem::from)
+            resources.topics.create(draft).await.map_err(Problem::from)
         };
         saved.map(drop).map_err(|problem| explain_missing(form, schema.as_ref(), problem))
     }
 
     async fn delete(connector: &Connector, name: &str) -> Result<(), Failure> {
-        Ok(connector.resources.delete_topic(&TopicName::parse(name)?).await?)
+        Ok(connector.resources.topics.delete(&TopicName::parse(name)?).await?)
     }
 }
 

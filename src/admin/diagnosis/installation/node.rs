@@ -63,8 +63,9 @@ fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
     let corrupt = (health.corrupt_records > 0).then(|| count(health.corrupt_records, "corrupt record"));
     let stale = (health.stale_sentinels > 0).then(|| count(health.stale_sentinels, "unreachable Sentinel"));
     // An emulator is not meant to keep anything.
-    let risks = if connector.config().emulator { Default::default() } else { connector.resources.durability_risks() };
-    let risk_severity = if connector.resources.has_durability_objection() { State::Error } else { State::Warning };
+    let risks =
+        if connector.config().emulator { Default::default() } else { connector.resources.export_checks.durability_risks() };
+    let risk_severity = if connector.resources.export_checks.has_durability_objection() { State::Error } else { State::Warning };
     let at_risk = if health.rejects_publishes {
         let summary = "Publishes are rejected, because a failure of the broker's server would lose them.";
         finding(causes::DURABILITY_AT_RISK, State::Error, summary, risks).map(NodeFinding::affecting_clients)

@@ -85,7 +85,7 @@ impl Inbound {
 
     /// Reads as many entries as the topic's share of the memory allows, and at least one.
     async fn read(&self) -> Result<(Vec<Entry>, Permit), Halt> {
-        let account = self.delivery.resources.pools.requests.account(self.name.as_str());
+        let account = self.delivery.pools.requests.account(self.name.as_str());
         let mut bytes = (account.room() / COPIES / 2).clamp(MIN_BATCH_BYTES, BATCH_BYTES);
         loop {
             let mut permit = timeout(MEMORY_WAIT, account.acquire(bytes * COPIES)).await.map_err(|_| Halt::Blocked)?;

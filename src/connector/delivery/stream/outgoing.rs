@@ -309,7 +309,7 @@ impl Outgoing {
 
         self.shared.hand(batch, carried, Duration::from_millis(left_ms), &leased, std::mem::take(&mut self.was_limited));
         let messages: Vec<_> = leased.into_iter().map(|l| self.state.deliver(l)).collect();
-        if self.delivery.resources.tracer.is_some() {
+        if self.delivery.tracer.is_some() {
             self.delivery.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);
         }
         (

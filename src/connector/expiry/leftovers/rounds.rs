@@ -160,10 +160,10 @@ impl Expiry {
             return Ok(());
         }
 
-        for record in self.resources.list_undo_records().await? {
+        for record in self.resources.undo.list_records().await? {
             let undo::Stage::Restoring { target } = &record.change.stage else { continue };
             for check in checks.extract_if(.., |check| check.entry.subscription.name.as_str() == target) {
-                self.resources.record_use(check.entry.queue.incarnation);
+                self.resources.uses.record_use(check.entry.queue.incarnation);
             }
         }
         Ok(())
@@ -180,7 +180,7 @@ impl Expiry {
             stored_ms => stored_ms?,
         };
         if stored_ms >= now_ms {
-            self.resources.record_use(subscription.incarnation);
+            self.resources.uses.record_use(subscription.incarnation);
             return Ok(Some((Stage::Active, now_ms)));
         }
         if *stage == Stage::Active {
@@ -190,8 +190,9 @@ impl Expiry {
             return Ok(Some((Stage::Idle, stored_ms)));
         }
 
-        let delete = self.resources.delete_at_if(subscription, entry.version, self.has_expired(check, nodes));
+        let delete = self.resources.subscriptions.delete_at_if(subscription, entry.version, self.has_expired(check, nodes));
         self.resources
+            .auditor
             .expire(method::DELETE_SUBSCRIPTION, subscription.name.as_str(), audit::acting_as(LEFTOVER_ACTOR, delete))
             .await?;
         Ok(None)

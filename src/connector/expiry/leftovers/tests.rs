@@ -70,11 +70,11 @@ impl Node {
     /// Returns whether the caller was allowed to.
     async fn set_labels(&self, labels: Labels, may_delete: bool) -> Result<bool, ConnectorError> {
         let draft = TopicDraft { name: topic().to_string(), labels, ..TopicDraft::default() };
-        Ok(self.resources().update_topic_as(&draft, &["labels".into()], None, may_delete).await?.is_some())
+        Ok(self.resources().topics.update_as(&draft, &["labels".into()], None, may_delete).await?.is_some())
     }
 
     async fn stored_topic(&self) -> StoredTopic {
-        self.resources().read_stored_topic(&topic()).await.unwrap().0
+        self.resources().records.read_stored_topic(&topic()).await.unwrap().0
     }
 
     /// As release 0.8.0 does, which keeps the fields that it does not know.
@@ -87,7 +87,7 @@ impl Node {
     async fn subscribe(&self, project: &str, id: &str) -> SubscriptionName {
         let name = SubscriptionName::new(project, id).unwrap();
         let draft = SubscriptionDraft { name: name.to_string(), topic: topic().to_string(), ..Default::default() };
-        self.resources().create_subscription(draft).await.unwrap();
+        self.resources().subscriptions.create(draft).await.unwrap();
         name
     }
 
@@ -99,7 +99,7 @@ impl Node {
     }
 
     async fn has(&self, name: &SubscriptionName) -> bool {
-        self.resources().read_stored(name).await.is_ok()
+        self.resources().records.read_stored_subscription(name).await.is_ok()
     }
 
     /// Checks that the subscription lasts for this long from now, and less than a minute longer.
@@ -136,7 +136,7 @@ async fn only_the_selected_pull_subscriptions_of_the_project_expire() {
     }
 
     let resumed = SubscriptionName::new("p1", "pod-paused").unwrap();
-    node.resources().set_paused(&resumed, false).await.unwrap();
+    node.resources().subscriptions.set_paused(&resumed, false).await.unwrap();
     node.assert_expires_after(&resumed, 60).await;
 }
 
@@ -153,7 +153,7 @@ async fn a_get_a_pull_and_an_idle_stream_are_use() {
 
     for _ in 0..10 {
         node.run_for(50).await;
-        node.resources().get_subscription(&read).await.unwrap();
+        node.resources().subscriptions.get(&read).await.unwrap();
         node.0.pull(&pulled, 1).await;
     }
 
@@ -169,7 +169,7 @@ async fn creating_a_subscription_that_exists_is_use() {
     node.run_for(110).await;
 
     let draft = SubscriptionDraft { name: name.to_string(), topic: topic().to_string(), ..Default::default() };
-    assert!(matches!(node.resources().create_subscription(draft).await, Err(ConnectorError::Exists(_))));
+    assert!(matches!(node.resources().subscriptions.create(draft).await, Err(ConnectorError::Exists(_))));
     node.assert_expires_after(&name, 120).await;
 }
 
@@ -320,10 +320,10 @@ async fn undo_tells_an_expired_subscription_from_a_deleted_one() {
     let node = Node::with(|options| options.undo_window = Duration::from_secs(3600)).await;
     node.set_labels(expiring("1m"), true).await.unwrap();
     let deleted = node.subscribe("p1", "pod-deleted").await;
-    audit::acting_as("user:ops@example.com", node.resources().delete_subscription(&deleted)).await.unwrap();
+    audit::acting_as("user:ops@example.com", node.resources().subscriptions.delete(&deleted)).await.unwrap();
     node.assert_expires_after(&node.subscribe("p1", "pod-expired").await, 60).await;
 
-    let records = node.resources().list_undo_records().await.unwrap();
+    let records = node.resources().undo.list_records().await.unwrap();
     assert_eq!(records.iter().map(|record| record.change.is_leftover()).collect::<Vec<_>>(), [true, false]);
 }
 
@@ -348,8 +348,8 @@ async fn the_target_of_an_interrupted_undo_stays() {
     node.assert_expires_after(&node.subscribe("p1", "pod-1").await, 60).await;
 
     let target = node.subscribe("p1", "pod-1").await;
-    let record = node.resources().list_undo_records().await.unwrap().remove(0);
-    node.resources().begin_undo(record, target.as_str()).await.unwrap().unwrap();
+    let record = node.resources().undo.list_records().await.unwrap().remove(0);
+    node.resources().undo.begin_undo(record, target.as_str()).await.unwrap().unwrap();
 
     node.run_for(600).await;
     assert!(node.has(&target).await);

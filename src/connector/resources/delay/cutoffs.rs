@@ -56,7 +56,7 @@ impl Stored {
     }
 }
 
-impl Delays<'_> {
+impl Delays {
     /// Removes the messages whose retention has ended, for the periods that `is_in_turn` accepts. It writes no record, so it also
     /// works on a full broker.
     pub(in crate::connector) async fn expire_messages(
@@ -65,8 +65,8 @@ impl Delays<'_> {
         is_in_turn: impl Fn(u64) -> bool,
     ) -> Result<(), ConnectorError> {
         update_record(|| async {
-            let (mut stored, version) = self.resources.read_stored(name).await?;
-            let topic_retention_ms = self.resources.topic_retention_ms(&stored.subscription).await?;
+            let (mut stored, version) = self.records.read_stored_subscription(name).await?;
+            let topic_retention_ms = self.records.topic_retention_ms(&stored.subscription).await?;
             stored.follow_topic(topic_retention_ms);
             stored.replay_history.topic_retention_ms = topic_retention_ms.unwrap_or(0);
             stored.rebase(self.broker.now_ms());
@@ -84,7 +84,7 @@ impl Delays<'_> {
 
                 // An update, a seek or the delivery of a message that held back its key can have made others due later.
                 let intent = self.effective_intent(&queue, stored.replay_history.intent).await?;
-                if intent.is_some() || self.resources.read_stored(name).await?.1 != version {
+                if intent.is_some() || self.records.read_stored_subscription(name).await?.1 != version {
                     return Ok(None);
                 }
                 self.broker.discard(&queue, expired).await?;
@@ -97,7 +97,7 @@ impl Delays<'_> {
     /// Reads the messages that were published since the last scan, and records the bounds of their due times. After a
     /// concurrent change of the record, the next scan reads them again.
     pub(in crate::connector) async fn learn_due_times(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
-        let (mut next, version) = self.resources.read_stored(name).await?;
+        let (mut next, version) = self.records.read_stored_subscription(name).await?;
         if next.acked_retention_ms() == 0 {
             return Ok(());
         }
@@ -120,7 +120,7 @@ impl Delays<'_> {
             let longest_ms = next.acked_retention_ms().max(next.retention_ms());
             bounds.forget_due_before(now_ms.saturating_sub(2 * longest_ms));
             next.replay_history.bounds = bounds;
-            self.resources.write_with(&next, version, Effect::None).await?;
+            self.records.write_subscription_with(&next, version, Effect::None).await?;
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ pub(in crate::connector) enum IntentStep {
     Record(Intent),
 }
 
-impl Delays<'_> {
+impl Delays {
     /// Applies the step to a copy of the record, which the caller must write.
     pub(super) async fn take_intent_step(&self, next: &mut Stored, step: IntentStep) -> Result<(), ConnectorError> {
         if next.acked_retention_ms() == 0 {
@@ -58,7 +58,7 @@ impl Delays<'_> {
 
     /// Returns the intent, unless its seek has not taken effect. A seek changes the queue's barrier, so an unchanged one shows
     /// that.
-    pub(super) async fn effective_intent(
+    pub(in crate::connector::resources) async fn effective_intent(
         &self,
         queue: &QueueRef,
         intent: Option<Intent>,
@@ -81,11 +81,11 @@ impl Delays<'_> {
         let logged_before_ms = history.set_ceilings(intent);
 
         let now_ms = self.broker.now_ms();
-        let memory = self.resources.pools.deliveries.account(entry.subscription.name.as_str());
+        let memory = self.pools.deliveries.account(entry.subscription.name.as_str());
         let mut oldest_ms = u64::MAX;
         let mut exemptions = Exemptions::default();
         let mut read_bytes = 0;
-        let read = read_backlog(self.broker, &memory, &entry.queue, |message| {
+        let read = read_backlog(self.broker.as_ref(), &memory, &entry.queue, |message| {
             let timing = timetable.timing_of_stored(message, now_ms);
             oldest_ms = oldest_ms.min(timing.published_ms);
 

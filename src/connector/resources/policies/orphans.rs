@@ -1,14 +1,14 @@
 //! Removes the policies of resources that no longer exist.
 
-use super::{Resource, Stored};
+use super::{Policies, Resource, Stored};
 use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind, Record, engine::pages::Pages},
-    connector::{ConnectorError, record, resources::Resources},
+    connector::{ConnectorError, record},
 };
 
-impl Resources {
-    /// Follows the deletion of a resource. After a failure, [`Self::remove_orphaned_policies`] finds the policy.
-    pub(in crate::connector) async fn remove_policy_of(&self, name: &str) {
+impl Policies {
+    /// Follows the deletion of a resource. After a failure, [`Self::remove_orphans`] finds the policy.
+    pub(in crate::connector) async fn remove_of(&self, name: &str) {
         let remove = async {
             match self.broker.get(Kind::Policy, name).await? {
                 Some(found) => self.remove_if_orphaned(found).await,
@@ -21,7 +21,7 @@ impl Resources {
     }
 
     /// Removes what earlier releases and interrupted deletions have left. One unreadable record does not stop it.
-    pub(in crate::connector) async fn remove_orphaned_policies(&self) -> Result<(), ConnectorError> {
+    pub(in crate::connector) async fn remove_orphans(&self) -> Result<(), ConnectorError> {
         let mut outcome = Ok(());
         let mut records = Pages::new(self.broker.as_ref(), Kind::Policy, "projects/");
         while let Some(found) = records.next_record().await? {
@@ -49,7 +49,7 @@ impl Resources {
 mod tests {
     use super::*;
     use crate::{
-        connector::rig::Rig,
+        connector::{resources::Resources, rig::Rig},
         model::access::{AccessPolicy, Binding},
     };
 
@@ -69,24 +69,24 @@ mod tests {
         let mut subscriptions = Vec::new();
         for id in ["deleted", "kept", "left", "replaced"] {
             let name = rig.subscription(id, |_| {}).await;
-            resources.set_policy(name.as_str(), Some(policy()), &[]).await.unwrap();
+            resources.policies.set(name.as_str(), Some(policy()), &[]).await.unwrap();
             subscriptions.push(name);
         }
         let [deleted, kept, left, replaced] = &subscriptions[..] else { unreachable!() };
 
-        resources.delete_subscription(deleted).await.unwrap();
+        resources.subscriptions.delete(deleted).await.unwrap();
         assert_eq!(names(resources).await, [kept.as_str(), left.as_str(), replaced.as_str()]);
 
         // As an earlier release deletes.
         for name in [left, replaced] {
-            let expect = Expect::Version(resources.read_subscription(name).await.unwrap().1);
+            let expect = Expect::Version(resources.records.read_subscription(name).await.unwrap().1);
             let change = Change::new(Kind::Subscription, name.to_string(), expect, None, Effect::None);
             resources.broker.change(change).await.unwrap();
         }
         rig.subscription("replaced", |_| {}).await;
         assert_eq!(names(resources).await.len(), 3);
 
-        resources.remove_orphaned_policies().await.unwrap();
+        resources.policies.remove_orphans().await.unwrap();
         assert_eq!(names(resources).await, [kept.as_str()]);
     }
 
@@ -96,11 +96,11 @@ mod tests {
         let resources = &rig.connector.resources;
         let name = "projects/p1/subscriptions/restored";
 
-        resources.prepare_policy(name, 7, policy()).await.unwrap();
-        resources.remove_orphaned_policies().await.unwrap();
+        resources.policies.prepare(name, 7, policy()).await.unwrap();
+        resources.policies.remove_orphans().await.unwrap();
         rig.subscription("restored", |subscription| subscription.incarnation = 7).await;
-        resources.confirm_policy(name, 7, policy()).await.unwrap();
+        resources.policies.confirm(name, 7, policy()).await.unwrap();
 
-        assert_eq!(resources.get_policy(name).await.unwrap().0, policy());
+        assert_eq!(resources.policies.get(name).await.unwrap().0, policy());
     }
 }

@@ -5,14 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    CompiledSchema, check_definition, compiling, definition, entry::reason, invalid_schema, position, split_revision_name,
+    CompiledSchema, Schemas, check_definition, compiling, definition, entry::reason, invalid_schema, position,
+    split_revision_name,
 };
 use crate::{
-    connector::{
-        ConnectorError, SchemaViolation,
-        draft::DefinitionDraft,
-        resources::{Resources, listing::check_project},
-    },
+    connector::{ConnectorError, SchemaViolation, draft::DefinitionDraft, resources::listing::check_project},
     model::{Definition, Encoding},
 };
 
@@ -24,9 +21,9 @@ pub enum SchemaSpec {
     Definition(DefinitionDraft),
 }
 
-impl Resources {
+impl Schemas {
     /// Checks a definition.
-    pub async fn validate_schema(&self, project: &str, draft: DefinitionDraft) -> Result<(), ConnectorError> {
+    pub async fn validate(&self, project: &str, draft: DefinitionDraft) -> Result<(), ConnectorError> {
         check_project(project)?;
         check_definition(&self.pools, project, &Arc::new(definition(draft)?)).await
     }
@@ -61,7 +58,7 @@ impl Resources {
     /// The definition behind a name: of its revision, or of the newest.
     async fn definition_of(&self, name: &str) -> Result<Definition, ConnectorError> {
         let (name, revision) = split_revision_name(name)?;
-        let (mut schema, _) = self.read_schema(&name).await?;
+        let (mut schema, _) = self.records.read_schema(&name).await?;
         let at = match revision {
             None => schema.revisions.len().saturating_sub(1),
             Some(revision) => position(&schema, &revision)?,

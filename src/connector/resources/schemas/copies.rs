@@ -5,19 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use super::{SchemaEntry, entry::encoding_name, position};
+use super::{SchemaEntry, TopicSchemas, entry::encoding_name, position};
 use crate::{
-    connector::{
-        ConnectorError,
-        resources::{Resources, resolved::ResolvedTopic},
-    },
+    connector::{ConnectorError, resources::resolved::ResolvedTopic},
     model::{
         EncodedMessage, SchemaName, SchemaSettings,
         migration::{Revision, is_dead_letter},
     },
 };
 
-impl Resources {
+impl TopicSchemas {
     /// Which messages a publisher could not have sent to the topic, although a topic can hold them: dead letters, and those of
     /// an existing revision that the topic's settings do not allow now.
     pub(in crate::connector) async fn exempt_from_schema(
@@ -47,7 +44,7 @@ impl Resources {
     }
 
     async fn has_revision(&self, revision: &Revision) -> Result<bool, ConnectorError> {
-        match self.read_schema(&SchemaName::parse(&revision.schema)?).await {
+        match self.records.read_schema(&SchemaName::parse(&revision.schema)?).await {
             Ok((schema, _)) => Ok(position(&schema, &revision.id).is_ok()),
             Err(ConnectorError::NotFound(_)) => Ok(false),
             Err(error) => Err(error),

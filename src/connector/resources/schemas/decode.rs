@@ -1,12 +1,12 @@
 //! Decodes a message with a stored revision.
 
-use super::{compiling, position};
+use super::{TopicSchemas, compiling, position};
 use crate::{
-    connector::{ConnectorError, resources::Resources},
+    connector::ConnectorError,
     model::{EncodedMessage, SchemaName, SchemaType},
 };
 
-impl Resources {
+impl TopicSchemas {
     /// Returns the name of the format and the outcome of decoding.
     pub(in crate::connector) async fn decode_with(
         &self,

@@ -2,10 +2,10 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use super::SchemaEntry;
+use super::{SchemaEntry, TopicSchemas};
 use crate::{
     broker::Leased,
-    connector::{ConnectorError, resources::Resources},
+    connector::ConnectorError,
     model::{Definition, EncodedMessage, Encoding, SchemaName, Subscription},
     rules::schema::Decoder,
 };
@@ -30,9 +30,9 @@ pub(crate) enum SchemaLookup {
     TopicDeleted,
 }
 
-impl Resources {
+impl TopicSchemas {
     /// The backlog of a deleted topic is read with the schema that its messages name.
-    pub(crate) async fn topic_schema(
+    pub(crate) async fn of_subscription(
         &self,
         subscription: &Subscription,
         messages: &[Leased],

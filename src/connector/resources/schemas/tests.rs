@@ -237,7 +237,7 @@ async fn published_messages_follow_the_newest_revision_that_fits_and_say_which()
     let entry = rig.connector.resources.topic(&topic()).await.unwrap();
     let messages: Vec<_> =
         [r#"{"a":1}"#, r#"{"a":1,"b":2}"#].map(|data| EncodedMessage::encode(data.as_bytes(), [("own", "1")], "k")).into();
-    let resolved = rig.connector.resources.resolve(entry).await.unwrap();
+    let resolved = rig.connector.resources.topic_schemas.resolve(entry).await.unwrap();
     let checked = resolved.follow_schema(messages).await.unwrap();
     for (message, revision) in checked.iter().zip([&first, &second]) {
         let attributes = message.attribute_map();

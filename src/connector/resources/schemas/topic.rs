@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use super::{SchemaEntry, aside, compiling};
 use crate::{
-    broker::{Kind, engine::pages::Pages},
+    broker::{Engine, Kind, engine::pages::Pages},
+    budget::Pools,
     connector::{
         ConnectorError,
         draft::SchemaDraft,
         record,
-        resources::{Resources, resolved::ResolvedTopic},
+        resources::{catalog::Catalog, records::Records, resolved::ResolvedTopic},
     },
     model::{EncodedMessage, Schema, SchemaName, SchemaSettings, Topic},
 };
@@ -22,7 +23,15 @@ fn is_meant(entry: &SchemaEntry, settings: &SchemaSettings) -> bool {
     entry.schema.incarnation == settings.schema_incarnation
 }
 
-impl Resources {
+/// Finds the schemas that topics and messages name.
+pub(crate) struct TopicSchemas {
+    pub(in crate::connector::resources) broker: Arc<dyn Engine>,
+    pub(in crate::connector::resources) pools: Arc<Pools>,
+    pub(in crate::connector::resources) catalog: Arc<Catalog>,
+    pub(in crate::connector::resources) records: Arc<Records>,
+}
+
+impl TopicSchemas {
     /// Checks a topic's schema settings: the schema and the revisions exist, in this order.
     ///
     /// # Errors
@@ -35,7 +44,7 @@ impl Resources {
         let Some(draft) = draft else { return Ok(None) };
         let schema = SchemaName::parse(&draft.schema)?;
         let encoding = draft.encoding.ok_or(ConnectorError::SchemaEncoding)?;
-        let (stored, _) = self.read_schema(&schema).await?;
+        let (stored, _) = self.records.read_schema(&schema).await?;
         let first_sequence = sequence(&stored, &draft.first_revision_id)?;
         let last_sequence = sequence(&stored, &draft.last_revision_id)?;
         if let (Some(first), Some(last)) = (first_sequence, last_sequence)
@@ -91,7 +100,7 @@ impl Resources {
             // One that can't be read takes no messages.
             let Ok(topic) = record::decode::<Topic>(&found) else { continue };
             if topic.schema_settings.is_some_and(|settings| settings.schema == *schema) {
-                self.renew_topic(&topic.name).await?;
+                self.records.renew_topic(&topic.name).await?;
             }
         }
         Ok(())

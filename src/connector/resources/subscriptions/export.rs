@@ -1,19 +1,24 @@
 //! The export configuration of a subscription: how it is updated and checked.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use async_trait::async_trait;
 use serde_json::Value;
 
 use super::Stored;
 use crate::{
-    broker::Findings,
+    broker::{Engine, Findings},
     budget::Pools,
     connector::{
-        ConnectorError,
+        ConnectorConfig, ConnectorError,
         draft::SubscriptionDraft,
         error::UnusableDestination,
-        resources::{Resources, export_status::Status, validate},
+        resources::{
+            export_status::{ExportStatuses, Status},
+            records::Records,
+            schemas::TopicSchemas,
+            validate,
+        },
     },
     model::{
         PushConfig, Subscription,
@@ -30,7 +35,14 @@ const CLOUD_STORAGE: &str = "cloud_storage_config";
 pub(crate) trait Destinations: Send + Sync {
     /// Whether the subscription could be exported now. A database that `is_new` to it must also be durable. Returns the status
     /// that the export starts with.
-    async fn check(&self, resources: &Resources, pools: &Pools, stored: &Stored, is_new: bool) -> Result<Status, Fault>;
+    async fn check(
+        &self,
+        broker: &dyn Engine,
+        schemas: &TopicSchemas,
+        pools: &Pools,
+        stored: &Stored,
+        is_new: bool,
+    ) -> Result<Status, Fault>;
 
     /// The durability of the databases that this node's exports write to.
     fn findings(&self) -> Vec<Findings>;
@@ -41,7 +53,7 @@ pub(crate) struct AnyDestination;
 
 #[async_trait]
 impl Destinations for AnyDestination {
-    async fn check(&self, _: &Resources, _: &Pools, _: &Stored, _: bool) -> Result<Status, Fault> {
+    async fn check(&self, _: &dyn Engine, _: &TopicSchemas, _: &Pools, _: &Stored, _: bool) -> Result<Status, Fault> {
         Ok(Status::default())
     }
 
@@ -56,7 +68,18 @@ pub(crate) fn is_cutover_record(subscription: &Subscription) -> bool {
         && subscription.topic.id() == "landline-cutover"
 }
 
-impl Resources {
+/// Checks the configuration of an export, and its destination.
+pub(crate) struct ExportChecks {
+    pub(in crate::connector::resources) broker: Arc<dyn Engine>,
+    pub(in crate::connector::resources) options: Arc<ConnectorConfig>,
+    pub(in crate::connector::resources) pools: Arc<Pools>,
+    pub(in crate::connector::resources) destinations: Option<Arc<dyn Destinations>>,
+    pub(in crate::connector::resources) export_statuses: Arc<ExportStatuses>,
+    pub(in crate::connector::resources) records: Arc<Records>,
+    pub(in crate::connector::resources) topic_schemas: Arc<TopicSchemas>,
+}
+
+impl ExportChecks {
     /// Takes the export out of a draft. The emulator has no exports, and lists it as unsupported instead.
     pub(super) fn take_export(&self, draft: &mut SubscriptionDraft) -> Export {
         let export = std::mem::take(&mut draft.export);
@@ -93,7 +116,7 @@ impl Resources {
         if dataset(next).is_none() {
             return Ok(false);
         }
-        match self.read_stored(&next.subscription.name).await {
+        match self.records.read_stored_subscription(&next.subscription.name).await {
             Ok((before, _)) => {
                 Ok(dataset(&before) != dataset(next) || self.export_statuses.read(&before.subscription).await?.is_new)
             }
@@ -106,7 +129,10 @@ impl Resources {
     pub(super) async fn check_destination(&self, stored: &Stored) -> Result<Status, ConnectorError> {
         let checked = match &self.destinations {
             _ if stored.export.is_none() => Ok(Status::default()),
-            Some(destinations) => destinations.check(self, &self.pools, stored, self.has_new_dataset(stored).await?).await,
+            Some(destinations) => {
+                let is_new = self.has_new_dataset(stored).await?;
+                destinations.check(self.broker.as_ref(), &self.topic_schemas, &self.pools, stored, is_new).await
+            }
             None => Err(FaultKind::Unmapped.because("this node has no EXPORTS_FILE")),
         };
         match checked {
@@ -118,7 +144,7 @@ impl Resources {
         }
     }
 
-    pub(super) fn check_export_combination(&self, Stored { subscription, export, .. }: &Stored) -> Result<(), ConnectorError> {
+    pub(super) fn check_combination(&self, Stored { subscription, export, .. }: &Stored) -> Result<(), ConnectorError> {
         if export.is_none() {
             return Ok(());
         }

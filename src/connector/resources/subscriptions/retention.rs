@@ -4,21 +4,23 @@
 //! the subscription or the topic, before a seek that reaches back, and in the janitor's passes. The last two make up for an
 //! interrupted change, and for a queue in an older store that has only the subscription's own period.
 
-use std::collections::HashMap;
+use std::sync::Arc;
 
 use futures::future::try_join_all;
 
 use super::Stored;
 use crate::{
-    broker::{EngineError, Kind, Listing, engine::pages::Pages},
+    broker::{Engine, EngineError, Listing},
     connector::{
-        ConnectorError,
+        ConnectorError, SubscriptionEntry,
         catalog::{queue_ref, topic_ref},
-        record,
-        resources::{Resources, delay::IntentStep},
+        resources::{
+            delay::{Delays, IntentStep},
+            records::Records,
+        },
         retry_budget::update_record,
     },
-    model::{Subscription, SubscriptionName, Topic},
+    model::{SubscriptionName, Topic},
 };
 
 /// How many of a topic's subscriptions are read at a time.
@@ -45,32 +47,18 @@ impl Stored {
     }
 }
 
-impl Resources {
-    /// 0 if the subscription's topic has no period, and `None` if that topic has been deleted.
-    pub(in crate::connector) async fn topic_retention_ms(
-        &self,
-        subscription: &Subscription,
-    ) -> Result<Option<u64>, ConnectorError> {
-        let found = self.catalog.read::<Topic>(Kind::Topic, subscription.topic.as_str()).await?;
-        let own = found.filter(|(topic, _)| topic.incarnation == subscription.topic_incarnation);
-        Ok(own.map(|(topic, _)| topic.message_retention_ms.unwrap_or(0)))
-    }
+/// Aligns the records and queues of subscriptions with their topics' retention periods.
+pub(crate) struct Retention {
+    pub(in crate::connector::resources) broker: Arc<dyn Engine>,
+    pub(in crate::connector::resources) records: Arc<Records>,
+    pub(in crate::connector::resources) delays: Arc<Delays>,
+}
 
-    /// The same for all readable topics, by incarnation.
-    pub(in crate::connector) async fn topic_retentions_ms(&self) -> Result<HashMap<u64, u64>, ConnectorError> {
-        let mut periods = HashMap::new();
-        let mut records = Pages::new(self.broker.as_ref(), Kind::Topic, "projects/");
-        while let Some(found) = records.next_record().await? {
-            let topic = record::decode::<Topic>(&found).ok();
-            periods.extend(topic.map(|topic| (topic.incarnation, topic.message_retention_ms.unwrap_or(0))));
-        }
-        Ok(periods)
-    }
-
+impl Retention {
     /// Brings the record and the queue's retention up to date with the time and the topic. Returns the record.
-    pub(in crate::connector) async fn align_retention(&self, name: &SubscriptionName) -> Result<Stored, ConnectorError> {
+    pub(in crate::connector) async fn align(&self, name: &SubscriptionName) -> Result<Stored, ConnectorError> {
         let stored = self.align_with(name, IntentStep::Finish).await?;
-        self.expiry_requests.repeat(&stored);
+        self.delays.expiry_requests.repeat(&stored);
         Ok(stored)
     }
 
@@ -81,12 +69,12 @@ impl Resources {
         step: IntentStep,
     ) -> Result<Stored, ConnectorError> {
         update_record(|| async {
-            let (mut stored, version) = self.read_stored(name).await?;
+            let (mut stored, version) = self.records.read_stored_subscription(name).await?;
             if !stored.is_delayed() {
                 return Ok(self.align_period(&mut stored, version).await?.then_some(stored));
             }
 
-            self.delays().align(stored, version, step).await
+            self.delays.align(stored, version, step).await
         })
         .await
     }
@@ -96,13 +84,13 @@ impl Resources {
         let name = &stored.subscription.name;
         if !stored.is_delayed() {
             let mut current = stored.clone();
-            current.follow_topic(self.topic_retention_ms(&stored.subscription).await.unwrap_or_default());
+            current.follow_topic(self.records.topic_retention_ms(&stored.subscription).await.unwrap_or_default());
             if current.extended_retention_ms == stored.extended_retention_ms {
                 return;
             }
         }
 
-        if let Err(error) = Box::pin(self.align_retention(name)).await {
+        if let Err(error) = Box::pin(self.align(name)).await {
             tracing::debug!(subscription = %name, %error, "cannot check the queue's retention");
         }
     }
@@ -122,9 +110,9 @@ impl Resources {
 
     async fn align_attached(&self, name: &str) -> Result<(), ConnectorError> {
         let name = SubscriptionName::parse(name)?;
-        match self.align_retention(&name).await {
+        match self.align(&name).await {
             Err(ConnectorError::Full(_)) => {
-                self.expiry_requests.add(name);
+                self.delays.expiry_requests.add(name);
                 Ok(())
             }
             // A retry of the topic's update comes here again. A deleted or corrupt subscription must not fail it.
@@ -135,7 +123,7 @@ impl Resources {
 
     /// Aligns a subscription without delayed delivery. Returns false when another change came first.
     async fn align_period(&self, stored: &mut Stored, version: u64) -> Result<bool, ConnectorError> {
-        let topic_retention_ms = self.topic_retention_ms(&stored.subscription).await?;
+        let topic_retention_ms = self.records.topic_retention_ms(&stored.subscription).await?;
         if !stored.depends_on_topic(topic_retention_ms) {
             return Ok(true);
         }
@@ -148,6 +136,21 @@ impl Resources {
                 return Ok(true);
             }
         }
-        self.write(stored, version).await
+        self.records.write_subscription(stored, version).await
+    }
+
+    /// Aligns once for each version of the record, before a leased message is delivered. A seek that its node has not recorded
+    /// must be finished while its messages are still in the backlog. After a failure, the next call tries again.
+    pub(in crate::connector) async fn align_once(&self, entry: &SubscriptionEntry) {
+        let must_check = entry.intent.is_some() && !entry.retention_aligned.initialized();
+        if must_check && self.delays.effective_intent(&entry.queue, entry.intent).await == Ok(None) {
+            return;
+        }
+
+        let name = &entry.subscription.name;
+        let align = || async { self.align_with(name, IntentStep::Finish).await.map(drop) };
+        if let Err(error) = entry.retention_aligned.get_or_try_init(align).await {
+            tracing::debug!(subscription = %name, %error, "cannot check the queue's retention");
+        }
     }
 }

@@ -3,12 +3,15 @@
 //! Delivery drops a message that is addressed to others. A seek therefore adds the snapshot's sources to the subscription's record
 //! before it takes effect, and removes the former sources afterwards. An interrupted seek leaves both, which loses nothing.
 
+use std::sync::Arc;
+
 use super::Stored;
 use crate::{
+    broker::Engine,
     connector::{
         ConnectorError,
         catalog::topic_ref,
-        resources::{Resources, delay::ENGINE_RETENTION_MS},
+        resources::{delay::ENGINE_RETENTION_MS, records::Records},
         retry_budget::update_record,
     },
     model::{
@@ -43,7 +46,13 @@ impl Stored {
     }
 }
 
-impl Resources {
+/// Gives a subscription the sources of the snapshot that it seeks to.
+pub(crate) struct SourceMoves {
+    pub(in crate::connector::resources) broker: Arc<dyn Engine>,
+    pub(in crate::connector::resources) records: Arc<Records>,
+}
+
+impl SourceMoves {
     /// The sources that a subscription gets if it now seeks to a snapshot with these.
     pub(in crate::connector) async fn inherit(
         &self,
@@ -58,16 +67,12 @@ impl Resources {
     }
 
     /// Call before that seek.
-    pub(in crate::connector) async fn begin_move(
-        &self,
-        name: &SubscriptionName,
-        sources: Sources,
-    ) -> Result<Move, ConnectorError> {
+    pub(in crate::connector) async fn begin(&self, name: &SubscriptionName, sources: Sources) -> Result<Move, ConnectorError> {
         let interim = update_record(|| async {
-            let (mut next, version) = self.read_stored(name).await?;
+            let (mut next, version) = self.records.read_stored_subscription(name).await?;
             let interim = next.sources.clone().union(&sources);
             let is_changed = std::mem::replace(&mut next.sources, interim.clone()) != interim;
-            let is_stored = !is_changed || self.write(&mut next, version).await?;
+            let is_stored = !is_changed || self.records.write_subscription(&mut next, version).await?;
             Ok(is_stored.then_some(interim))
         })
         .await?;
@@ -75,15 +80,15 @@ impl Resources {
     }
 
     /// Call after that seek has succeeded. If another change intervenes, the former sources stay until the next seek.
-    pub(in crate::connector) async fn finish_move(&self, name: &SubscriptionName, moved: Move) -> Result<(), ConnectorError> {
+    pub(in crate::connector) async fn finish(&self, name: &SubscriptionName, moved: Move) -> Result<(), ConnectorError> {
         if moved.interim == moved.sources {
             return Ok(());
         }
 
-        let (mut next, version) = self.read_stored(name).await?;
+        let (mut next, version) = self.records.read_stored_subscription(name).await?;
         if next.sources == moved.interim {
             next.sources = moved.sources;
-            self.write(&mut next, version).await?;
+            self.records.write_subscription(&mut next, version).await?;
         }
         Ok(())
     }

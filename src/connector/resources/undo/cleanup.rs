@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep},
 };
 
-use super::{PREFIX, RecordedChange, usage::Usage};
+use super::{PREFIX, RecordedChange, Undo, usage::Usage};
 use crate::{
     broker::{
         Engine, EngineError, Event, Holders, Kind, Record, TopicRef,
@@ -23,7 +23,12 @@ use crate::{
             pages::Pages,
         },
     },
-    connector::{ConnectorError, cluster::membership::Leadership, resources::Resources, supervisor::Supervisor},
+    connector::{
+        ConnectorError,
+        cluster::membership::Leadership,
+        resources::{Resources, records::Records, topics::Topics},
+        supervisor::Supervisor,
+    },
 };
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -40,7 +45,9 @@ const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Removes what is kept, measures it, and makes space for publishes.
 pub(crate) struct Cleanup {
     broker: Arc<dyn Engine>,
-    pub(super) resources: Arc<Resources>,
+    pub(super) records: Arc<Records>,
+    pub(super) undo: Arc<Undo>,
+    pub(super) topics: Arc<Topics>,
     /// When this node last knew of kept messages, by [shard](Bulk::shard_of).
     held_at: Mutex<HashMap<String, Instant>>,
     /// The shards for which a publish on this node is waiting.
@@ -49,9 +56,16 @@ pub(crate) struct Cleanup {
 }
 
 impl Cleanup {
-    pub(in crate::connector) fn new(resources: Arc<Resources>) -> Self {
-        let broker = resources.broker.clone();
-        Self { broker, resources, held_at: Mutex::default(), full: Mutex::default(), bytes: Mutex::default() }
+    pub(in crate::connector) fn new(resources: &Resources) -> Self {
+        Self {
+            broker: resources.broker.clone(),
+            records: resources.records.clone(),
+            undo: resources.undo.clone(),
+            topics: resources.topics.clone(),
+            held_at: Mutex::default(),
+            full: Mutex::default(),
+            bytes: Mutex::default(),
+        }
     }
 
     pub(in crate::connector) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
@@ -81,24 +95,24 @@ impl Cleanup {
 
     /// Does what an interrupted request has left undone.
     async fn conclude(&self, pending: &RecordedChange, age: Duration) -> Result<(), ConnectorError> {
-        if !self.resources.has_happened(pending).await? {
-            return if age > ABANDONED_AFTER { self.resources.remove_change(pending).await.map(drop) } else { Ok(()) };
+        if !self.undo.has_happened(pending).await? {
+            return if age > ABANDONED_AFTER { self.undo.remove_change(pending).await.map(drop) } else { Ok(()) };
         }
 
-        let Some(mut record) = self.resources.read_unchanged(pending).await? else { return Ok(()) };
+        let Some(mut record) = self.undo.read_unchanged(pending).await? else { return Ok(()) };
 
         // The snapshot has also received what was published since.
         if let Some((_, bytes)) = &mut record.change.backlog {
             let holders = Holders { snapshots: vec![pending.id()], ..Holders::none(pending.topic()) };
             *bytes = self.broker.held_bytes(&holders).await?.max(*bytes);
         }
-        self.resources.confirm_change(record).await.map(drop)
+        self.undo.confirm_change(record).await.map(drop)
     }
 
     async fn expire(&self, change: &RecordedChange) -> Result<(), ConnectorError> {
         if change.snapshot.expire_time_ms <= self.broker.cleanup_ms().await? {
-            self.resources.abandon_undo(change).await?;
-            self.resources.remove_change(change).await?;
+            self.abandon_undo(change).await?;
+            self.undo.remove_change(change).await?;
         }
         Ok(())
     }
@@ -256,7 +270,7 @@ impl Rounds {
                     holders.retain(|change| change.is_leftover() && !change.is_restoring());
                 }
                 holders.truncate(count_to_free(&holders, to_free));
-                cleanup.resources.evict_changes(&holders, "the broker is near its limit").await?;
+                cleanup.undo.evict_changes(&holders, "the broker is near its limit").await?;
                 self.next_eviction = Instant::now() + EVICTION_INTERVAL;
                 bulk.reclaim(&[]).await?;
             }

@@ -38,14 +38,14 @@ impl Cleanup {
 
         let mut subscribed = HashSet::new();
         if changes.iter().any(|change| is_undoable_topic_deletion(change)) {
-            subscribed.extend(self.resources.subscribed_topics(|_| true).await?.into_keys().map(|(_, incarnation)| incarnation));
+            subscribed.extend(self.records.subscribed_topics(|_| true).await?.into_keys().map(|(_, incarnation)| incarnation));
         }
 
         let mut outcome = Ok(());
         for change in excess(changes, &subscribed) {
-            match self.resources.remove_change(change).await {
+            match self.undo.remove_change(change).await {
                 Ok(true) if !change.has_ended() => {
-                    self.resources.record_loss(change, "its project has too many changes that can be undone")
+                    self.undo.record_loss(change, "its project has too many changes that can be undone")
                 }
                 Ok(_) => {}
                 Err(error) => outcome = Err(error),

@@ -5,7 +5,7 @@ use std::{convert::Infallible, time::Duration};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Action, PREFIX, RecordedChange, Stage, UndoRecord,
+    Action, PREFIX, RecordedChange, Stage, Undo, UndoRecord,
     cleanup::{ABANDONED_AFTER, HEADROOM_DIVISOR},
     has_message_before,
     tombstones::{MissingTombstones, Removal},
@@ -19,7 +19,6 @@ use crate::{
     connector::{
         ConnectorError,
         resources::{
-            Resources,
             archived::Archived,
             catalog::{queue_ref, topic_ref},
             placement::placement_of,
@@ -32,7 +31,7 @@ use crate::{
 
 const SHARD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Resources {
+impl Undo {
     /// Runs a change that returns whether it took effect, and keeps what it removes from the resource `name`. A change without an
     /// [actor](audit::acting) is the node's own housekeeping, and is not kept.
     pub(in crate::connector) async fn undoably(
@@ -41,7 +40,7 @@ impl Resources {
         name: &str,
         work: impl Future<Output = Result<bool, ConnectorError>>,
     ) -> Result<bool, ConnectorError> {
-        let Some(actor) = audit::current_actor().filter(|_| self.undo_window_ms() > 0) else { return work.await };
+        let Some(actor) = audit::current_actor().filter(|_| self.window_ms() > 0) else { return work.await };
         let Some(record) = Box::pin(self.keep(action, name, actor)).await?.map(Box::new) else { return work.await };
 
         // If the change fails, the record stays pending, for the next attempt or the cleanup.
@@ -60,7 +59,7 @@ impl Resources {
         loop {
             sleep(ABANDONED_AFTER / 6).await;
 
-            if let Ok(Some(stored)) = self.read_undo_record(change).await
+            if let Ok(Some(stored)) = self.read_record(change).await
                 && stored.change.is_pending()
                 && let Err(error) = self.renew_pending(stored).await
             {
@@ -71,7 +70,7 @@ impl Resources {
 
     async fn finish_keeping(&self, record: UndoRecord) -> Result<(), ConnectorError> {
         let mut retries = RetryBudget::default();
-        while let Some(stored) = self.read_undo_record(&record.change).await? {
+        while let Some(stored) = self.read_record(&record.change).await? {
             if !stored.change.is_pending() || self.confirm_change(stored).await? {
                 return Ok(());
             }
@@ -144,7 +143,7 @@ impl Resources {
                 incarnation: id,
                 topic: topic.clone(),
                 topic_incarnation,
-                expire_time_ms: at_ms + self.undo_window_ms(),
+                expire_time_ms: at_ms + self.window_ms(),
                 labels: Labels::new(),
             },
             action,
@@ -161,7 +160,7 @@ impl Resources {
             version: 0,
         };
 
-        let policy = self.policy_if_set(name).await?;
+        let policy = self.policies.get_if_set(name).await?;
         Ok(Some(UndoRecord { change, resource, policy, unpurged_ids: Vec::new(), schema: None }))
     }
 

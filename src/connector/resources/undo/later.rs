@@ -4,12 +4,8 @@
 //! would restore what an earlier change has removed on purpose. And a seek or a restore can bring removed messages back, which the undo
 //! would then duplicate.
 
-use super::{Action, RecordedChange, Stage, UndoRecord};
-use crate::{
-    broker::QueueStats,
-    connector::{ConnectorError, resources::Resources},
-    model::SubscriptionName,
-};
+use super::{Action, RecordedChange, Stage, Undo, UndoRecord};
+use crate::{broker::QueueStats, connector::ConnectorError, model::SubscriptionName};
 
 /// One caller's purges that are this close together are a double click.
 const DOUBLE_CLICK_MS: u64 = 1000;
@@ -41,10 +37,10 @@ impl RecordedChange {
     }
 }
 
-impl Resources {
+impl Undo {
     /// Returns the record to write after a purge that removes nothing, if it needs one.
     pub(super) async fn describe_empty_purge(&self, mut purge: UndoRecord) -> Result<Option<UndoRecord>, ConnectorError> {
-        let records = self.list_undo_records().await?;
+        let records = self.list_records().await?;
         let newest = records.iter().map(|record| &record.change).find(|other| other.resource_name == purge.change.resource_name);
 
         purge.change.stage = Stage::Discarded;
@@ -54,8 +50,8 @@ impl Resources {
 
     /// Call after a seek. The backlog is read now, because consumers may have emptied it by the time of an undo.
     pub(in crate::connector) async fn note_seek(&self, name: &SubscriptionName) {
-        if self.undo_window_ms() > 0
-            && let Ok(backlog) = self.backlog(name).await
+        if self.window_ms() > 0
+            && let Ok(backlog) = self.records.backlog(name).await
             && backlog.undelivered_messages > 0
         {
             self.note_return(|change| change.resource_name == name.as_str() && change.overlaps(&backlog)).await;
@@ -65,7 +61,7 @@ impl Resources {
     /// Marks the selected changes, whose messages may be back. A failure costs only a warning in the plan of their undo.
     pub(crate) async fn note_return(&self, selects: impl Fn(&RecordedChange) -> bool) {
         let noted = async {
-            for mut record in self.list_undo_records().await? {
+            for mut record in self.list_records().await? {
                 let change = &mut record.change;
                 if change.stage == Stage::Ready && change.takes_space() && !change.may_be_back && selects(change) {
                     change.may_be_back = true;

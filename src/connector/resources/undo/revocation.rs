@@ -1,13 +1,12 @@
 //! Revokes grants on deleted resources, so that an undo does not bring them back.
 
-use super::{PREFIX, UndoRecord};
+use super::{PREFIX, Undo, UndoRecord};
 use crate::{
     broker::{Effect, EngineError, Expect, Kind, engine::pages::Pages},
-    connector::resources::Resources,
     model::access::AccessPolicy,
 };
 
-impl Resources {
+impl Undo {
     /// Removes grants from the policies that are kept for an undo. `is_revoked` gets the resource's name, the role and the member.
     /// After a conflict, the call must be repeated.
     pub(crate) async fn revoke_kept_grants(&self, is_revoked: impl Fn(&str, &str, &str) -> bool) -> Result<(), EngineError> {

@@ -1,12 +1,9 @@
 //! Keeps a deleted schema with the deleted topics that used it, because they accept no message without it.
 
-use super::{PREFIX, UndoRecord, record::DeletedSchema};
+use super::{PREFIX, Undo, UndoRecord, record::DeletedSchema};
 use crate::{
     broker::{Effect, EngineError, Expect, Kind, engine::pages::Pages},
-    connector::{
-        ConnectorError,
-        resources::{Resources, archived::Archived},
-    },
+    connector::{ConnectorError, resources::archived::Archived},
     model::Schema,
 };
 
@@ -18,13 +15,13 @@ impl UndoRecord {
     }
 }
 
-impl Resources {
+impl Undo {
     /// Call before a schema is deleted. Returns false if a record has changed meanwhile, and the call must be repeated.
     pub(in crate::connector) async fn keep_schema(&self, schema: &Schema) -> Result<bool, ConnectorError> {
-        if self.undo_window_ms() == 0 {
+        if self.window_ms() == 0 {
             return Ok(true);
         }
-        let policy = self.policy_if_set(schema.name.as_str()).await?;
+        let policy = self.policies.get_if_set(schema.name.as_str()).await?;
 
         let mut pages = Pages::new(self.broker.as_ref(), Kind::Snapshot, PREFIX);
         while let Some(found) = pages.next_record().await? {

@@ -22,13 +22,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Action, RecordedChange, UndoRecord,
+    Action, Cleanup, RecordedChange, Undo, UndoRecord,
     record::Remainder,
     tombstones::{MissingTombstones, Removal},
 };
 use crate::{
     broker::{Effect, EngineError, Expect, Kind},
-    connector::{ConnectorError, resources::Resources},
+    connector::ConnectorError,
     model::{TopicName, incomplete::BY_UNDO},
 };
 
@@ -69,7 +69,7 @@ pub(crate) struct Restored {
     pub lacks_messages: bool,
 }
 
-impl Resources {
+impl Undo {
     /// Gives a pending record a new version, which shows that its change is still running.
     pub(super) async fn renew_pending(&self, record: UndoRecord) -> Result<(), ConnectorError> {
         self.write_stage(record, Stage::Pending).await.map(drop)
@@ -96,7 +96,7 @@ impl Resources {
             }
 
             self.confirm_change(record.clone()).await?;
-            let Some(confirmed) = self.read_undo_record(&record.change).await? else { return Ok(None) };
+            let Some(confirmed) = self.read_record(&record.change).await? else { return Ok(None) };
             record = confirmed;
         }
         if record.change.has_ended() {
@@ -105,7 +105,7 @@ impl Resources {
 
         // An undo that is interrupted can be repeated for as long as the change could be undone.
         let deadline_ms = &mut record.change.snapshot.expire_time_ms;
-        *deadline_ms = (self.broker.now_ms() + self.undo_window_ms()).max(*deadline_ms);
+        *deadline_ms = (self.broker.now_ms() + self.window_ms()).max(*deadline_ms);
         self.write_stage(record, Stage::Restoring { target: target.to_owned() }).await
     }
 
@@ -142,29 +142,6 @@ impl Resources {
         Ok(self.write_stage(record, stage).await?.is_some())
     }
 
-    /// Frees a record's messages, and ends its undo. Returns false if it has changed since it was read.
-    pub(crate) async fn discard_change(&self, change: &RecordedChange) -> Result<bool, ConnectorError> {
-        self.abandon_undo(change).await?;
-
-        let mut missing = MissingTombstones::default();
-        let is_discarded = self.discard_record(change, &mut missing).await?;
-
-        self.remove_earlier_changes(missing, Removal::WithoutMessages).await?;
-        Ok(is_discarded)
-    }
-
-    /// Opens the topic that an interrupted undo has left closed to publishers, before the record that could continue it ends.
-    pub(super) async fn abandon_undo(&self, change: &RecordedChange) -> Result<(), ConnectorError> {
-        if change.action != Action::DeleteTopic || !change.is_restoring() {
-            return Ok(());
-        }
-
-        match self.complete_topic(&TopicName::parse(&change.resource_name)?, BY_UNDO).await {
-            Err(ConnectorError::NotFound(_)) => Ok(()),
-            completed => completed,
-        }
-    }
-
     pub(super) async fn discard_record(
         &self,
         change: &RecordedChange,
@@ -190,7 +167,7 @@ impl Resources {
 
     /// Deletes a record and its snapshot. Returns false if it has changed since it was read.
     pub(super) async fn remove_change(&self, change: &RecordedChange) -> Result<bool, ConnectorError> {
-        self.delete_record(Kind::Snapshot, &change.record_name, change.version, change.drop_effect()).await
+        self.records.delete(Kind::Snapshot, &change.record_name, change.version, change.drop_effect()).await
     }
 
     /// The same write drops the snapshot of a record that has ended.
@@ -210,5 +187,30 @@ impl Resources {
             Err(error) => return Err(error.into()),
         };
         Ok(Some(record))
+    }
+}
+
+impl Cleanup {
+    /// Frees a record's messages, and ends its undo. Returns false if it has changed since it was read.
+    pub(crate) async fn discard_change(&self, change: &RecordedChange) -> Result<bool, ConnectorError> {
+        self.abandon_undo(change).await?;
+
+        let mut missing = MissingTombstones::default();
+        let is_discarded = self.undo.discard_record(change, &mut missing).await?;
+
+        self.undo.remove_earlier_changes(missing, Removal::WithoutMessages).await?;
+        Ok(is_discarded)
+    }
+
+    /// Opens the topic that an interrupted undo has left closed to publishers, before the record that could continue it ends.
+    pub(super) async fn abandon_undo(&self, change: &RecordedChange) -> Result<(), ConnectorError> {
+        if change.action != Action::DeleteTopic || !change.is_restoring() {
+            return Ok(());
+        }
+
+        match self.topics.complete(&TopicName::parse(&change.resource_name)?, BY_UNDO).await {
+            Err(ConnectorError::NotFound(_)) => Ok(()),
+            completed => completed,
+        }
     }
 }

@@ -3,10 +3,10 @@
 
 use std::collections::HashMap;
 
-use super::{PREFIX, RecordedChange, Stage, UndoRecord};
+use super::{PREFIX, RecordedChange, Stage, Undo, UndoRecord};
 use crate::{
     broker::{Effect, EngineError, Expect, Kind, engine::pages::Pages},
-    connector::{ConnectorError, resources::Resources},
+    connector::ConnectorError,
 };
 
 /// The earlier records that are removed when the broker has no space for a later one.
@@ -36,8 +36,8 @@ impl MissingTombstones {
     }
 }
 
-impl Resources {
-    /// Writes a discarded record for a change that has taken effect and has none. If the broker is full, adds it to `unrecorded`.
+impl Undo {
+    /// Writes a discarded record for a change that has taken effect and has none. If the broker is full, adds it to `missing`.
     pub(super) async fn write_tombstone(
         &self,
         mut record: UndoRecord,

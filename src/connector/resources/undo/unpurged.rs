@@ -5,23 +5,19 @@
 
 use std::ops::RangeInclusive;
 
-use super::{Action, RecordedChange, has_message_before};
+use super::{Action, RecordedChange, Undo, has_message_before};
 use crate::{
     broker::{
         EngineError, Kind,
         engine::bulk::{Bulk, Holder, Scope},
     },
-    connector::{
-        ConnectorError, Stored,
-        record::decode,
-        resources::{Resources, subscriptions},
-    },
+    connector::{ConnectorError, Stored, record::decode, resources::subscriptions},
 };
 
 /// Bounds the size of a record. Only a purge that was interrupted under heavy traffic has more, and its undo repeats the rest.
 const MAX_RANGES: usize = 4096;
 
-impl Resources {
+impl Undo {
     /// Call after the snapshot is closed. Returns the IDs of the unacknowledged messages from before the purge's time, in order.
     pub(super) async fn find_unpurged(
         &self,

@@ -33,12 +33,12 @@ impl Site {
     }
 
     async fn unacked(&self, name: &SubscriptionName) -> u64 {
-        self.node().resources.backlog(name).await.unwrap().undelivered_messages
+        self.node().resources.records.backlog(name).await.unwrap().undelivered_messages
     }
 
     /// Release 0.9.0 configures the queue with the subscription's own period. It preserves the copy, but makes none.
     async fn write_as_release_0_9(&self, name: &SubscriptionName, has_copy: bool) {
-        let (mut stored, version) = self.node().resources.read_stored(name).await.unwrap();
+        let (mut stored, version) = self.node().resources.records.read_stored_subscription(name).await.unwrap();
         let effect = Effect::OpenQueue(QueueConfig { retention_ms: 7 * DAY_MS, ..queue_config(&stored) });
         if !has_copy {
             stored.extended_retention_ms = 0;

@@ -82,7 +82,7 @@ async fn a_scan_learns_the_due_times_and_a_new_label_forgets_them(site: &mut Sit
     assert_eq!(site.drain().await, [0]);
 
     site.pass(HOUR_MS).await;
-    let (stored, _) = site.node().resources.read_stored(&site.name()).await.unwrap();
+    let (stored, _) = site.node().resources.records.read_stored_subscription(&site.name()).await.unwrap();
     assert_eq!(stored.replay_history.bounds_of(START_MS, false, site.now_ms()), START_MS..=START_MS + DAY_MS);
 
     site.pass(2 * DAY_MS).await;
@@ -281,7 +281,7 @@ async fn the_intent_of_a_seek_that_never_took_effect_is_dropped() {
     site.node().delivery.begin_seek(&site.name(), purge).await.unwrap();
     for (ms, is_kept) in [(60_000, true), (HOUR_MS, false)] {
         site.pass(ms).await;
-        let (stored, _) = site.node().resources.read_stored(&site.name()).await.unwrap();
+        let (stored, _) = site.node().resources.records.read_stored_subscription(&site.name()).await.unwrap();
         assert_eq!(stored.replay_history.intent.is_some(), is_kept);
     }
 }
@@ -300,7 +300,7 @@ async fn a_new_label_exempts_the_part_of_a_large_backlog_that_it_does_not_read()
     }
     site.set_attribute(Some("due")).await;
 
-    let (stored, _) = site.node().resources.read_stored(&site.name()).await.unwrap();
+    let (stored, _) = site.node().resources.records.read_stored_subscription(&site.name()).await.unwrap();
     let is_exempt = |number: &u64| stored.replay_history.purged_ms((START_MS + number, u64::MAX)) == u64::MAX;
     assert_eq!(Vec::from_iter((0..20).filter(is_exempt)), [15, 16, 17, 18, 19]);
 }

@@ -3,17 +3,17 @@
 
 use std::collections::BTreeMap;
 
-use super::Resources;
+use super::Records;
 use crate::{
     broker::{Kind, engine::pages::Pages},
     connector::{ConnectorError, record},
     model::{Subscription, SubscriptionName, TopicName},
 };
 
-impl Resources {
+impl Records {
     /// The subscriptions of each topic, by its name and incarnation, even if it was deleted. `is_wanted` selects the topics. This
     /// reads every subscription, because those of a topic can be in any project.
-    pub(super) async fn subscribed_topics(
+    pub(in crate::connector::resources) async fn subscribed_topics(
         &self,
         is_wanted: impl Fn(&TopicName) -> bool,
     ) -> Result<BTreeMap<(TopicName, u64), Vec<SubscriptionName>>, ConnectorError> {
