@@ -21,7 +21,7 @@ use super::{
     Limits, Next, Source,
     ack_group::AckGroup,
     rotation::Turn,
-    runs::{self, Runs},
+    runs::{self, Run, Runs},
     term::{Extension, Term},
     write_verdicts,
 };
@@ -62,7 +62,7 @@ pub(crate) trait Sink: Send + Sync + 'static {
     /// Called before every lease.
     fn limits(&self, entry: &SubscriptionEntry) -> Limits;
 
-    /// Returns a verdict for each message. A message without one is released. The sink must write nothing once `term` has ended.
+    /// Delivers one message, which is released if there is no verdict. The sink must write nothing once `term` has ended.
     /// On an ordered subscription, no two messages in flight have the same key.
     fn deliver(
         &self,
@@ -242,30 +242,28 @@ impl<S: Sink> Driver<S> {
         }
     }
 
-    /// `None` if the messages of a key are not delivered in runs.
-    fn run_length(&self, wanted: &Wanted) -> Option<usize> {
+    /// How many messages of an ordering key to lease at once.
+    fn run_length(&self, max_inflight: u64) -> usize {
         let entry = &*self.source.entry;
         // The limits count single messages, and a transform that fails would use the attempts of unsent ones.
         let is_limited = entry.controls.max_outstanding.is_some() || S::interval(entry).is_some() || !entry.transforms.is_empty();
         // Unsent messages must not take the place of other keys' deliveries.
-        let room = (wanted.max_inflight as usize / self.window).max(1);
-        (entry.subscription.enable_message_ordering && wanted.messages == 1 && !is_limited)
-            .then(|| self.shared.runs.length().min(room))
+        let room = (max_inflight as usize / self.window).max(1);
+        if is_limited { 1 } else { self.shared.runs.length().min(room) }
     }
 
     /// Starts up to `capacity` deliveries. Returns whether to continue at once.
     async fn start(&mut self, capacity: usize, wanted: Wanted, mut turn: Turn) -> Result<bool, ConnectorError> {
         let entry = &*self.source.entry;
         let is_ordered = entry.subscription.enable_message_ordering;
-        let messages = wanted.messages * capacity.min(turn.max_deliveries());
+        let messages = capacity.min(turn.max_deliveries());
         let deadline_ms = if entry.controls.max_outstanding.is_some() { CAPPED_LEASE_MS } else { wanted.deadline_ms };
 
         let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::of_node(&self.shared.state, S::PROFILE));
         // Not `Prefetching`: another node takes over from a frozen one within seconds, and must find the messages.
         consumer.mode = LeaseMode::Streaming;
         consumer.recipient = Recipient::Endpoint;
-        let run_length = self.run_length(&wanted);
-        consumer.run_length = run_length.unwrap_or(1);
+        consumer.run_length = self.run_length(wanted.max_inflight);
         let lease = consumer.lease(&self.source.delivery, entry, Wanted { messages, deadline_ms, ..wanted });
         let found = turn.await_broker(lease).await;
         self.has_backlog = matches!(found, Ok(Found::Messages(_))) && consumer.was_filled;
@@ -282,17 +280,10 @@ impl<S: Sink> Driver<S> {
         }
 
         match found {
-            Ok(Found::Messages(mut batch)) => {
-                let deliveries = if run_length.is_some() {
-                    runs::split(batch)
-                } else {
-                    let starts = (0..batch.messages.len()).step_by(wanted.messages);
-                    let deliveries: Vec<_> = starts.rev().map(|start| batch.split_off(start)).collect();
-                    drop(batch);
-                    deliveries
-                };
-                self.shared.acks.expect(deliveries.len());
-                self.spawn_in_turns(deliveries, holder.as_ref(), run_length.is_some()).await;
+            Ok(Found::Messages(batch)) => {
+                let runs = runs::split(batch, is_ordered);
+                self.shared.acks.expect(runs.len());
+                self.spawn_in_turns(runs, holder.as_ref()).await;
                 self.reap(holder);
             }
             Ok(Found::Nothing) => return Ok(false),
@@ -303,21 +294,21 @@ impl<S: Sink> Driver<S> {
         Ok(true)
     }
 
-    /// Begins with the last delivery.
-    async fn spawn_in_turns(&mut self, mut deliveries: Vec<LeaseBatch>, consumer: Option<&Arc<Consumer>>, are_runs: bool) {
+    /// Begins with the last run.
+    async fn spawn_in_turns(&mut self, mut runs: Vec<Run>, consumer: Option<&Arc<Consumer>>) {
         let delivery = self.source.delivery.clone();
-        while !deliveries.is_empty() {
-            let count = deliveries.len().min(STARTS_PER_TURN);
+        while !runs.is_empty() {
+            let count = runs.len().min(STARTS_PER_TURN);
             let _turn = delivery.starts.0.acquire_many(count as u32).await;
-            for batch in deliveries.drain(deliveries.len() - count..).rev() {
-                self.spawn(batch, consumer.cloned(), are_runs);
+            for run in runs.drain(runs.len() - count..).rev() {
+                self.spawn(run, consumer.cloned());
             }
             tokio::task::yield_now().await;
             self.reap_ended();
         }
     }
 
-    fn spawn(&mut self, mut batch: LeaseBatch, consumer: Option<Arc<Consumer>>, is_run: bool) {
+    fn spawn(&mut self, Run { key, mut batch }: Run, consumer: Option<Arc<Consumer>>) {
         let shared = self.shared.clone();
         let entry = self.source.entry.clone();
         shared.delivering.fetch_add(1, SeqCst);
@@ -330,11 +321,10 @@ impl<S: Sink> Driver<S> {
         let can_ack_later = consumer.is_none() && max_inflight > MAX_UNWRITTEN as u64;
 
         let delivery = async move {
-            // Boxed, because it would enlarge the task of every delivery.
-            let verdicts = if is_run {
-                Box::pin(shared.deliver_run(&entry, &mut batch)).await
-            } else {
-                shared.deliver(&entry, &mut batch).await
+            let verdicts = match key {
+                // Boxed, because it would enlarge the task of every delivery.
+                Some(key) => Box::pin(shared.deliver_run(&entry, key, &mut batch)).await,
+                None => shared.deliver(&entry, &mut batch).await,
             };
             shared.delivering.fetch_sub(1, SeqCst);
             shared.delivered.notify_one();

@@ -27,6 +27,12 @@ pub(super) const MAX_LENGTH: usize = 10;
 /// After this long, a run releases its unsent messages. A slow delivery then holds only its own lease and memory.
 pub(super) const MAX_TIME: Duration = Duration::from_millis(250);
 
+/// The messages of one ordering key from a lease, or one message that has no order.
+pub(super) struct Run {
+    pub key: Option<u64>,
+    pub batch: LeaseBatch,
+}
+
 /// The runs of one subscription.
 #[derive(Default)]
 pub(super) struct Runs {
@@ -58,30 +64,30 @@ impl Runs {
     }
 }
 
-/// Splits a lease into a run for each ordering key, and one for each message without a key. The first run comes last.
-pub(super) fn split(mut batch: LeaseBatch) -> Vec<LeaseBatch> {
-    let mut runs: Vec<Vec<_>> = Vec::new();
-    let mut places = HashMap::new();
+/// Splits a lease into its runs. The first run comes last.
+pub(super) fn split(mut batch: LeaseBatch, is_ordered: bool) -> Vec<Run> {
+    let mut runs: Vec<(_, Vec<_>)> = Vec::new();
+    let mut indexes = HashMap::new();
     for leased in batch.take() {
-        let key = key_of(&leased.message);
-        let place = if key == 0 { runs.len() } else { *places.entry(key).or_insert(runs.len()) };
-        match runs.get_mut(place) {
-            Some(run) => run.push(leased),
-            None => runs.push(vec![leased]),
+        let key = is_ordered.then(|| key_of(&leased.message)).filter(|key| *key != 0);
+        let index = key.map_or(runs.len(), |key| *indexes.entry(key).or_insert(runs.len()));
+        match runs.get_mut(index) {
+            Some((_, messages)) => messages.push(leased),
+            None => runs.push((key, vec![leased])),
         }
     }
 
-    let split_off = |mut run| {
-        batch.messages.append(&mut run);
-        batch.split_off(0)
+    let split_off = |(key, messages)| {
+        batch.messages = messages;
+        Run { key, batch: batch.split_off(0) }
     };
     runs.into_iter().rev().map(split_off).collect()
 }
 
 impl<S: Sink> Shared<S> {
     /// Returns the verdicts that are yet to be written. Unsent messages have none, so they use no attempt.
-    pub(super) async fn deliver_run(&self, entry: &SubscriptionEntry, run: &mut LeaseBatch) -> Vec<Verdict> {
-        let (key, lease) = (key_of(&run.messages[0].message), run.messages[0].token.lease);
+    pub(super) async fn deliver_run(&self, entry: &SubscriptionEntry, key: u64, run: &mut LeaseBatch) -> Vec<Verdict> {
+        let lease = run.messages[0].token.lease;
         self.runs.leases.lock().insert(key, lease);
 
         let began = Instant::now();

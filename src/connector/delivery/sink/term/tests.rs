@@ -72,7 +72,7 @@ impl Sink for Arc<Destination> {
     }
 
     fn limits(&self, _: &SubscriptionEntry) -> Limits {
-        self.accepts()
+        Limits { deliveries: 10, ..self.accepts() }
     }
 
     async fn deliver(&self, _: &SubscriptionEntry, batch: &mut LeaseBatch, _: &Arc<Term>) -> Vec<Verdict> {
