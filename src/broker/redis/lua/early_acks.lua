@@ -126,7 +126,7 @@ local function remove_unblocked(q)
 
     for c, found in pairs(chunks) do
         local chunk = next(found.removable) and get_chunk(q, c)
-        if chunk then remove_leased(q, c, chunk, nil, from_marks(found.removable, 0, chunk.n - 1)) end
+        if chunk then remove_leased(q, chunk, nil, from_marks(found.removable, 0, chunk.n - 1)) end
     end
     q.unblocked = {}
 end

@@ -128,7 +128,7 @@ local function discard(q, e, set)
     local chunk = get_chunk(q, e.c)
     local is_fresh = freshness(q, e)
     local count = 0
-    for _, lease in ipairs(chunk and end_leases(q, e.c, chunk, nil, set, true) or {}) do
+    for _, lease in ipairs(chunk and end_leases(q, chunk, nil, set, true) or {}) do
         keys_settled(q, e.c, chunk, lease.set)
         count = count + size_of(lease.set)
     end

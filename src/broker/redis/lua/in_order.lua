@@ -21,9 +21,9 @@ local load_retries = require('queue').load_retries
 local each = require('sets').each
 local from_marks = require('sets').from_marks
 local has = require('sets').has
-local join = require('sets').join
 local sequences_of = require('sets').sequences_of
 local split = require('sets').split
+local union = require('sets').union
 local without = require('sets').without
 local acknowledge = require('settle').acknowledge
 local could_have_leased = require('settle').could_have_leased
@@ -35,11 +35,6 @@ local max = math.max
 local min = math.min
 
 local functions = {}
-
--- Nil is the empty set.
-local function union(a, b)
-    return a and b and join(a, b) or a or b
-end
 
 local function subset(set, accepts)
     local marks = {}

@@ -17,8 +17,8 @@ local running_plan = require('pins').running_plan
 local ENTRY = require('queue').ENTRY
 local drop = require('queue').drop
 local read_entry = require('queue').read_entry
-local join = require('sets').join
 local pack_set = require('sets').pack_set
+local union = require('sets').union
 
 local floor = math.floor
 local max = math.max
@@ -44,11 +44,6 @@ end
 local function get_set(hash, c)
     local text = redis.call('HGET', hash, text_of(c))
     return text and read_mask(text)
-end
-
--- Either set can be missing.
-local function union(a, b)
-    return a and b and join(a, b) or a or b
 end
 
 local function remove_placed(p, e)

@@ -73,12 +73,14 @@ local function unchanged(q)
     return struct.pack('<I8I8I8I4I1I4', q.now, q.due, q.operation, 0, 0, 0), '', ''
 end
 
+local function write_details(q)
+    flush_lists(q)
+    flush_retries(q)
+    flush_keys(q)
+end
+
 local function write_back(q)
-    if q.has_details then
-        flush_lists(q)
-        flush_retries(q)
-        flush_keys(q)
-    end
+    if q.has_details then write_details(q) end
     flush_chunks(q)
 end
 
@@ -109,9 +111,10 @@ local function finish(q, offering, ...)
     if q.has_details then
         remove_acked_late(q)
         remove_unblocked(q)
+        write_details(q)
+        write_counts(q)
     end
-    write_back(q)
-    if q.has_details then write_counts(q) end
+    flush_chunks(q)
 
     if (q.available or offering) and q.waiting > 0 and not q.detached then offer(q) end
     local due = q.due

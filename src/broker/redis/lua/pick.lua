@@ -143,10 +143,10 @@ local function message_bytes(q, pick, chunk, index)
     return ends[index] - ends[index - 1] + seal_bytes(chunk)
 end
 
-local function give(q, pick, c, chunk, index)
+local function give(q, pick, chunk, index)
     give_range(pick, chunk, index, index, message_bytes(q, pick, chunk, index))
 
-    local retry = chunk.touched and live_retry(q, c + index)
+    local retry = chunk.touched and live_retry(q, chunk.c + index)
     if not retry then return end
 
     local part = chunk.part
@@ -180,7 +180,7 @@ local function lease_line(q, pick, k, most)
         taken = at
         if chunk then
             count = count + 1
-            give(q, pick, c, chunk, seqs[at] - c)
+            give(q, pick, chunk, seqs[at] - c)
         end
     end
     if count > 0 then key_start(key, pick.session, last, count) end
@@ -266,7 +266,7 @@ local function lease_ready(q, pick, share)
                 skip(pick, key_for.ready(q.key), place)
             elseif chunk then
                 chunk.touched = true
-                give(q, pick, c, chunk, seq - c)
+                give(q, pick, chunk, seq - c)
                 share = share - 1
             end
         end
@@ -330,7 +330,7 @@ local function lease_entry_keyed(q, pick, e, chunk, lo, mask)
         -- The byte budget may end within the entry, so that each message has to be looked up.
         for index = lo, e.n - 1 do
             if not wants(pick) then return index end
-            if admit(q, pick, c, chunk, index, mask) then give(q, pick, c, chunk, index) end
+            if admit(q, pick, c, chunk, index, mask) then give(q, pick, chunk, index) end
         end
         return e.n
     end

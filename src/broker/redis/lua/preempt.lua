@@ -59,7 +59,7 @@ local function release_excused(q, k, sweep)
         end
 
         local chunk = next(marks) and get_chunk(q, c)
-        if chunk then end_leases(q, c, chunk, nil, from_marks(marks, 0, chunk.n - 1)) end
+        if chunk then end_leases(q, chunk, nil, from_marks(marks, 0, chunk.n - 1)) end
     end
 
     for _, message in ipairs(excused) do bring_back(q, message.c, message.index, k, 0, 0) end

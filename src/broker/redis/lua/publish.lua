@@ -147,6 +147,7 @@ local function add_to_queue(t, request, recipient, whole, may_move)
         e = recipient.unindexed
         complete(e, t.id, t.ms)
     else
+        -- `before` and `c` are set later. Naming them here spares the table a resize.
         e = { payload = whole.payload, n = whole.n, bytes = whole.bytes, flags = whole.flags, keys = whole.keys, id = t.id,
             ms = t.ms, before = 0, c = 0 }
     end

@@ -12,11 +12,11 @@ local unsupported = require('common').unsupported
 local key_for = require('keys')
 local put_mask = require('masks').put_mask
 local payloads = require('payloads')
-local PACK_SET = require('sets').PACK_SET
-local UNPACK_SET = require('sets').UNPACK_SET
+local SET = require('sets').SET
 local set_of = require('sets').set_of
 local size_of = require('sets').size_of
 local split = require('sets').split
+local values_of = require('sets').values_of
 local without = require('sets').without
 
 local concat = table.concat
@@ -61,9 +61,9 @@ local CONFIG = '<'
 local CHUNK, ENTRY = '<c8I2I2I4I8I8I1I2', '<c8I2I4I8I8I1I8I2'
 local UNPACK_CHUNK, UNPACK_ENTRY = CHUNK .. 'c0', ENTRY .. 'c0'
 -- A chunk is followed by its leases.
-local PACK_LEASE, UNPACK_LEASE = '<I8c8I8I8I1' .. PACK_SET, '<I8c8I8I8I1' .. UNPACK_SET
+local LEASE = '<I8c8I8I8I1' .. SET
 -- What tells a node that messages have left a lease: its session, the chunk and its number.
-local ENDED = '<c8I8I8' .. PACK_SET
+local ENDED = '<c8I8I8' .. SET
 local RETRY = '<I2I2c1I8I8I8'
 local PLACE = '<I8I2'
 -- How long a key's line is offered to the session that has its first messages. Many sessions are one pull, and leave what they
@@ -221,7 +221,7 @@ local function read_chunk(text, name, c)
     local payload, n, unacked, bytes, ms, id, flags, keys, at = struct.unpack(UNPACK_CHUNK, text)
     local leases
     while at <= #text do
-        local number, session, began, deadline, redelivered, lo, hi, bm, after = struct.unpack(UNPACK_LEASE, text, at)
+        local number, session, began, deadline, redelivered, lo, hi, bm, after = struct.unpack(LEASE, text, at)
         leases = push(leases, { lease = number, session = session, at = began, deadline = deadline,
             redelivered = redelivered == 1, set = set_of(lo, hi, bm), text = sub(text, at, after - 1) })
         at = after
@@ -232,10 +232,8 @@ local function read_chunk(text, name, c)
 end
 
 local function pack_lease(lease)
-    local set = lease.set
-    local bm = set.bm or ''
-    return struct.pack(PACK_LEASE, lease.lease, lease.session, lease.at, lease.deadline, lease.redelivered and 1 or 0, set.lo,
-        set.hi, #bm) .. bm
+    return struct.pack(LEASE, lease.lease, lease.session, lease.at, lease.deadline, lease.redelivered and 1 or 0,
+        values_of(lease.set))
 end
 
 local packed_leases = {}
@@ -432,8 +430,7 @@ end
 
 -- Tells the node of a lease's session that the messages no longer count against its flow control.
 local function report_ended(q, c, lease, set)
-    local bm = set.bm or ''
-    local note = struct.pack(ENDED, lease.session, c, lease.lease, set.lo, set.hi, #bm) .. bm
+    local note = struct.pack(ENDED, lease.session, c, lease.lease, values_of(set))
     local node = sub(lease.session, 1, 4)
     if node == q.node then
         q.ended = push(q.ended, note)
@@ -482,9 +479,9 @@ local function take(chunk, number, set, with_early_acks)
 end
 
 -- The same, and ends those leases.
-local function end_leases(q, c, chunk, number, set, with_early_acks)
+local function end_leases(q, chunk, number, set, with_early_acks)
     local ended, rest = take(chunk, number, set, with_early_acks)
-    for at = 1, #ended do end_lease(q, c, ended[at], ended[at].set) end
+    for at = 1, #ended do end_lease(q, chunk.c, ended[at], ended[at].set) end
     return ended, rest
 end
 

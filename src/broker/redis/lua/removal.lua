@@ -33,8 +33,9 @@ local function forget_retries(q, c, lease)
 end
 
 -- Removes the messages of a set that are under this lease number, or under any without one. Returns the rest of the set.
-local function remove_leased(q, c, chunk, number, set)
-    local ended, rest = end_leases(q, c, chunk, number, set, true)
+local function remove_leased(q, chunk, number, set)
+    local c = chunk.c
+    local ended, rest = end_leases(q, chunk, number, set, true)
     for at = 1, #ended do
         local lease = ended[at]
         if lease.redelivered then forget_retries(q, c, lease) end

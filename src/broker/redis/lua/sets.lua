@@ -87,6 +87,11 @@ local function join(a, b)
     return from_bytes(bytes, first, last)
 end
 
+-- The same, but either set can be nil.
+local function union(a, b)
+    return a and b and join(a, b) or a or b
+end
+
 local function from_marks(marks, lo, hi)
     local bytes = {}
     for index in pairs(marks) do
@@ -128,14 +133,19 @@ local function has(set, index)
 end
 
 -- A packed set: `lo`, `hi`, and the length of `bm`, which follows. Records that end with a set append these to their own format.
-local PACK_SET, UNPACK_SET = '<I2I2I2', '<I2I2I2c0'
+local SET = '<I2I2I2c0'
 
-local function pack_set(set)
+-- The values to pack with SET.
+local function values_of(set)
     local bm = set.bm or ''
-    return struct.pack(PACK_SET, set.lo, set.hi, #bm) .. bm
+    return set.lo, set.hi, #bm, bm
 end
 
--- The set with the values that UNPACK_SET has read.
+local function pack_set(set)
+    return struct.pack(SET, values_of(set))
+end
+
+-- The set with the values that SET has read.
 local function set_of(lo, hi, bm)
     if bm == '' then return { lo = lo, hi = hi, count = hi - lo + 1 } end
     return { lo = lo, hi = hi, bm = bm }
@@ -143,7 +153,7 @@ end
 
 -- Returns the set, and the position after it.
 local function unpack_set(text, at)
-    local lo, hi, bm, after = struct.unpack(UNPACK_SET, text, at)
+    local lo, hi, bm, after = struct.unpack(SET, text, at)
     return set_of(lo, hi, bm), after
 end
 
@@ -158,8 +168,7 @@ local function size_of(set)
 end
 
 return {
-    PACK_SET = PACK_SET,
-    UNPACK_SET = UNPACK_SET,
+    SET = SET,
     each = each,
     from_marks = from_marks,
     has = has,
@@ -169,6 +178,8 @@ return {
     set_of = set_of,
     size_of = size_of,
     split = split,
+    union = union,
     unpack_set = unpack_set,
+    values_of = values_of,
     without = without,
 }

@@ -31,7 +31,7 @@ local need_retry = require('queue').need_retry
 local read_entry = require('queue').read_entry
 local take = require('queue').take
 local remove_leased = require('removal').remove_leased
-local UNPACK_SET = require('sets').UNPACK_SET
+local SET = require('sets').SET
 local each = require('sets').each
 local from_marks = require('sets').from_marks
 local has = require('sets').has
@@ -58,7 +58,7 @@ local function stale_outcome(q)
 end
 
 -- A group of tokens: those of one chunk, one lease and one attempt number.
-local GROUP = '<I8I8I4' .. UNPACK_SET
+local GROUP = '<I8I8I4' .. SET
 
 local function read_group(text)
     local c, number, attempt, lo, hi, bm = struct.unpack(GROUP, text)
@@ -101,7 +101,7 @@ local function remove_elsewhere(q, c, chunk, index)
         withdraw(q, chunk, c, index, retry)
     else
         -- A leased message has no key here.
-        local _, elsewhere = end_leases(q, c, chunk, nil, one)
+        local _, elsewhere = end_leases(q, chunk, nil, one)
         if elsewhere then
             if retry or not is_parked(q, c, chunk, index) then return false end
             leave_line(q, key_of(q, chunk, index), c, index)
@@ -157,7 +157,7 @@ local function acknowledge(q, c, number, attempt, set)
     if q.detached or number < q.barrier then return stale_outcome(q) end
     local chunk = get_chunk(q, c)
     local rest = set
-    if chunk then rest = remove_leased(q, c, chunk, number, set) end
+    if chunk then rest = remove_leased(q, chunk, number, set) end
     -- 'F' spares the node a later check whether the chunk needs compaction.
     if not rest then return chunk.unacked > 0 and 'D' or 'F' end
     if not q.once then
@@ -257,7 +257,7 @@ local function nack_group(q, text, request)
     local c, number, _, set = read_group(text)
     local chunk = not q.detached and get_chunk(q, c)
     if not chunk then return late(q, set) end
-    local ended, rest = end_leases(q, c, chunk, number, set)
+    local ended, rest = end_leases(q, chunk, number, set)
     for _, lease in ipairs(ended) do fail(q, chunk, c, lease.set, q.now, request.min_backoff_ms or -1, number, true) end
     if not rest or not (q.once or q.ordered) then return 'D' end
     -- A nack may be repeated before the next delivery: its answer was lost, or told of a failure after it had been carried out.
@@ -286,7 +286,7 @@ local function nack_by_key(q, request)
     for _, nack in ipairs(nacks) do
         local c, one = nack.c, { lo = nack.index, hi = nack.index, count = 1 }
         local chunk = not q.detached and get_chunk(q, c)
-        if chunk and end_leases(q, c, chunk, nack.number, one)[1] then
+        if chunk and end_leases(q, chunk, nack.number, one)[1] then
             fail(q, chunk, c, one, q.now, request.min_backoff_ms or -1, nack.number)
         end
     end
@@ -302,7 +302,7 @@ local function release_set(q, chunk, c, set)
 end
 
 local function release(q, chunk, c, number, set)
-    for _, lease in ipairs((end_leases(q, c, chunk, number, set))) do release_set(q, chunk, c, lease.set) end
+    for _, lease in ipairs((end_leases(q, chunk, number, set))) do release_set(q, chunk, c, lease.set) end
 end
 
 local function release_group(q, text)
@@ -319,7 +319,7 @@ local function defer_group(q, text, request)
     if not chunk then return end
     local times, at = {}, #text - size_of(set) * 8 + 1
     each(set, function(index) times[index], at = struct.unpack('<I8', text, at) end)
-    for _, lease in ipairs((end_leases(q, c, chunk, number, set))) do deferring.add(q, chunk, c, lease.set, times) end
+    for _, lease in ipairs((end_leases(q, chunk, number, set))) do deferring.add(q, chunk, c, lease.set, times) end
 end
 
 functions.landline_acknowledge = on_queue({ 'groups:list' }, for_each_group(acknowledge_group))

@@ -4,9 +4,10 @@ local text_of = require('common').text_of
 local payloads = require('payloads')
 local PARKED_PER_CALL = require('pick').PARKED_PER_CALL
 local by = require('queue').by
-local PACK_SET = require('sets').PACK_SET
+local SET = require('sets').SET
 local each = require('sets').each
 local from_marks = require('sets').from_marks
+local values_of = require('sets').values_of
 
 local ceil = math.ceil
 local concat = table.concat
@@ -22,7 +23,7 @@ local WHOLE_BYTES = 262144
 local PICKED = 128
 local GIVEN = 64
 -- `LeasedChunk` in calls/lease.rs.
-local LEASED_CHUNK = '<I8c8I2I8I8I1I4I4I2' .. PACK_SET
+local LEASED_CHUNK = '<I8c8I2I8I8I1I4I4I2' .. SET
 
 -- Where few messages between others are leased, as the messages of a key are, only theirs are given along: notes the runs of
 -- the data that they are, and as their table where each ends in what is given.
@@ -119,7 +120,7 @@ end
 -- picked out of much else is given in any case. `body` is the payload of the only chunk, if the caller has read it.
 local function encode_share(q, pick, only, body)
     local parts, room = pick.parts or {}, INLINE_BYTES
-    -- The payloads follow the descriptions, which take these places.
+    -- The payloads follow the descriptions, which take these places. The nils make room for one of each.
     local count = #parts
     local answer = { '', nil, nil }
     for at = 1, count do answer[at + 1] = '' end
@@ -135,9 +136,9 @@ local function encode_share(q, pick, only, body)
         if given then room = room - size end
 
         local flags = chunk.flags + (given and GIVEN or 0) + (given and part.runs and PICKED or 0)
-        local bm, failures = part.bm or '', part.failures and concat(part.failures) or ''
+        local failures = part.failures and concat(part.failures) or ''
         answer[at + 1] = struct.pack(LEASED_CHUNK, chunk.c, chunk.payload, chunk.n, chunk.ms, chunk.id, flags, part.from or 0,
-            part.to or 0, #failures, part.lo, part.hi, #bm) .. bm .. failures
+            part.to or 0, #failures, values_of(part)) .. failures
     end
 
     -- calls/lease.rs names these flags.
