@@ -67,6 +67,16 @@ pub enum MessageError {
     OrderingKeyTooLong(usize),
 }
 
+/// [`MessageError::Malformed`] on its own, which is cheaper to return and to drop.
+#[derive(Debug)]
+struct Malformed(&'static str);
+
+impl From<Malformed> for MessageError {
+    fn from(Malformed(cause): Malformed) -> Self {
+        Self::Malformed(cause)
+    }
+}
+
 /// One field of a protocol buffer message.
 struct Field<'a> {
     number: u32,
@@ -78,7 +88,7 @@ struct Field<'a> {
 }
 
 /// Walks the top-level fields of `wire`.
-fn fields(wire: &[u8]) -> impl Iterator<Item = Result<Field<'_>, MessageError>> {
+fn fields(wire: &[u8]) -> impl Iterator<Item = Result<Field<'_>, Malformed>> {
     let mut at = 0;
     std::iter::from_fn(move || {
         if at >= wire.len() {
@@ -93,11 +103,12 @@ fn fields(wire: &[u8]) -> impl Iterator<Item = Result<Field<'_>, MessageError>> 
     })
 }
 
-fn read_field(wire: &[u8], start: usize) -> Result<Field<'_>, MessageError> {
+/// As a call, it takes several times as long, because its result passes through memory.
+#[inline(always)]
+fn read_field(wire: &[u8], start: usize) -> Result<Field<'_>, Malformed> {
     let mut at = start;
     let tag = read_varint(wire, &mut at)?;
-    let number =
-        u32::try_from(tag >> 3).ok().filter(|n| (1..1 << 29).contains(n)).ok_or(MessageError::Malformed("field number"))?;
+    let number = u32::try_from(tag >> 3).ok().filter(|n| (1..1 << 29).contains(n)).ok_or(Malformed("field number"))?;
     let wire_type = (tag & 7) as u8;
     let length = match wire_type {
         0 => {
@@ -108,35 +119,35 @@ fn read_field(wire: &[u8], start: usize) -> Result<Field<'_>, MessageError> {
             length
         }
         1 => 8,
-        2 => usize::try_from(read_varint(wire, &mut at)?).map_err(|_| MessageError::Malformed("length"))?,
+        2 => usize::try_from(read_varint(wire, &mut at)?).map_err(|_| Malformed("length"))?,
         5 => 4,
-        _ => return Err(MessageError::Malformed("wire type")),
+        _ => return Err(Malformed("wire type")),
     };
-    let end = at.checked_add(length).filter(|end| *end <= wire.len()).ok_or(MessageError::Malformed("truncated field"))?;
+    let end = at.checked_add(length).filter(|end| *end <= wire.len()).ok_or(Malformed("truncated field"))?;
     Ok(Field { number, wire_type, value: &wire[at..end], span: start..end })
 }
 
-fn read_varint(wire: &[u8], at: &mut usize) -> Result<u64, MessageError> {
+fn read_varint(wire: &[u8], at: &mut usize) -> Result<u64, Malformed> {
     let mut value = 0u64;
     for shift in (0..64).step_by(7) {
-        let byte = *wire.get(*at).ok_or(MessageError::Malformed("truncated number"))?;
+        let byte = *wire.get(*at).ok_or(Malformed("truncated number"))?;
         *at += 1;
         value |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
             return Ok(value);
         }
     }
-    Err(MessageError::Malformed("number too long"))
+    Err(Malformed("number too long"))
 }
 
-fn text<'a>(field: &Field<'a>) -> Result<&'a str, MessageError> {
+fn text<'a>(field: &Field<'a>) -> Result<&'a str, Malformed> {
     if field.wire_type != 2 {
-        return Err(MessageError::Malformed("wire type"));
+        return Err(Malformed("wire type"));
     }
-    str::from_utf8(field.value).map_err(|_| MessageError::Malformed("string field contains invalid UTF-8"))
+    str::from_utf8(field.value).map_err(|_| Malformed("string field contains invalid UTF-8"))
 }
 
-fn entry(bytes: &[u8]) -> Result<(&str, &str), MessageError> {
+fn entry(bytes: &[u8]) -> Result<(&str, &str), Malformed> {
     let (mut key, mut value) = ("", "");
     for field in fields(bytes) {
         let field = field?;
@@ -499,12 +510,10 @@ fn keep_own_fields(wire: &[u8]) -> Result<Bytes, MessageError> {
 fn put_attributes<'a>(wire: &mut BytesMut, attributes: impl IntoIterator<Item = (&'a str, &'a str)>) -> u32 {
     let mut count = 0;
     for (key, value) in attributes {
-        let mut entry = BytesMut::new();
-        put_bytes(&mut entry, 1, key.as_bytes());
-        put_bytes(&mut entry, 2, value.as_bytes());
         put_key(wire, 2, 2);
-        put_varint(wire, entry.len() as u64);
-        wire.extend_from_slice(&entry);
+        put_varint(wire, (field_len(key.len()) + field_len(value.len())) as u64);
+        put_bytes(wire, 1, key.as_bytes());
+        put_bytes(wire, 2, value.as_bytes());
         count += 1;
     }
     count
@@ -516,6 +525,11 @@ fn put_bytes(out: &mut impl BufMut, number: u64, bytes: &[u8]) {
         put_varint(out, bytes.len() as u64);
         out.put_slice(bytes);
     }
+}
+
+/// What [`put_bytes`] writes for a value of this length.
+fn field_len(length: usize) -> usize {
+    if length == 0 { 0 } else { 1 + varint_len(length as u64) + length }
 }
 
 fn put_key(out: &mut impl BufMut, number: u64, wire_type: u64) {
