@@ -11,15 +11,16 @@ use std::{
 };
 
 use rquickjs::{
-    CatchResultExt, CaughtError, Coerced, Context, Ctx, Exception, Function, Object, Persistent, Runtime, Value,
+    CatchResultExt, CaughtError, Coerced, Context, Ctx, Exception, Function, Persistent, Runtime, Value,
     context::{EvalOptions, intrinsic},
-    object::Property,
 };
 use rustix::time::{ClockId, clock_gettime};
 
+use self::conversion::Conversion;
 pub(crate) use self::locale::UnsupportedCall;
 use crate::model::{EncodedMessage, MessageTransform, text::clipped};
 
+mod conversion;
 mod locale;
 #[cfg(test)]
 mod tests;
@@ -41,8 +42,6 @@ const MAX_KEPT: i64 = 8 * 1024 * 1024;
 /// Bytes that a function may return for one message, and that a topic's functions may return for one publish: twice the largest
 /// request.
 pub(crate) const MAX_OUTPUT_BYTES: usize = 20 * 1024 * 1024;
-/// What an attribute counts toward that limit in addition to its text.
-const ATTRIBUTE_BYTES: usize = 64;
 /// Name of the code in error positions.
 const FILE: &str = "code";
 /// Runs before the code: takes away what makes code from text.
@@ -84,6 +83,7 @@ pub struct Metadata {
 pub struct Instance {
     // Dropped in this order.
     function: Persistent<Function<'static>>,
+    conversion: Conversion,
     context: Context,
     runtime: Runtime,
     limit: Rc<Limit>,
@@ -159,9 +159,10 @@ impl Instance {
             watched.check()
         })));
         let context = builtins(&runtime).map_err(setup)?;
+        let conversion = context.with(|ctx| Conversion::new(&ctx)).map_err(setup)?;
         limit.start();
         let function = context.with(|ctx| load(&ctx, transform, &limit))?;
-        Ok(Self { function, context, runtime, limit, fresh: true })
+        Ok(Self { function, conversion, context, runtime, limit, fresh: true })
     }
 
     /// Whether no message has been here before.
@@ -188,7 +189,12 @@ impl Instance {
         // The strict conversion is several times faster.
         let data = str::from_utf8(message.data()).map_or_else(|_| String::from_utf8_lossy(message.data()), Into::into);
         self.context.with(|ctx| {
-            let outcome = run(&ctx, &self.function, &self.limit, message, &data, metadata);
+            let outcome = self.conversion.arguments(&ctx, message, &data, metadata).and_then(|arguments| {
+                // The size of a message is not the function's fault.
+                self.limit.start();
+                let returned = self.function.clone().restore(&ctx)?.call(arguments)?;
+                self.conversion.result(&returned, message, &data)
+            });
             match outcome.catch(&ctx) {
                 Ok(result) => result,
                 Err(error) => Err(explain(error, &self.limit)),
@@ -243,117 +249,6 @@ fn load(ctx: &Ctx<'_>, transform: &MessageTransform, limit: &Limit) -> Result<Pe
     Ok(Persistent::save(ctx, function))
 }
 
-/// Calls the function. The outer error is JavaScript's, the inner one ours.
-fn run<'js>(
-    ctx: &Ctx<'js>,
-    function: &Persistent<Function<'static>>,
-    limit: &Limit,
-    message: &EncodedMessage,
-    data: &str,
-    metadata: &Metadata,
-) -> rquickjs::Result<Result<Option<EncodedMessage>, TransformError>> {
-    let attributes = Object::new(ctx.clone())?;
-    for (key, value) in message.attributes() {
-        define(&attributes, key, value)?;
-    }
-    let given = Object::new(ctx.clone())?;
-    define(&given, "data", data)?;
-    given.prop("attributes", Property::from(attributes).writable().enumerable().configurable())?;
-    let about = Object::new(ctx.clone())?;
-    if let Some(id) = &metadata.message_id {
-        about.prop("message_id", Property::from(id.as_str()).enumerable())?;
-    }
-    about.prop("publish_time", Property::from(whole_seconds(metadata.publish_time_ms)).enumerable())?;
-    about.prop("ordering_key", Property::from(message.ordering_key()).enumerable())?;
-    // The size of a message is not the function's fault.
-    limit.start();
-    let returned: Value<'js> = function.clone().restore(ctx)?.call((given, about))?;
-    read(returned, message, data)
-}
-
-/// Sets a property of the object itself, whatever its name means to its prototype.
-fn define(object: &Object<'_>, key: &str, value: &str) -> rquickjs::Result<()> {
-    object.prop(key, Property::from(value).writable().enumerable().configurable())
-}
-
-/// Reads what a function returned for `original`, whose data it received as `given`.
-fn read(
-    returned: Value<'_>,
-    original: &EncodedMessage,
-    given: &str,
-) -> rquickjs::Result<Result<Option<EncodedMessage>, TransformError>> {
-    let shape = |text: String| Ok(Err(TransformError::Shape(text)));
-    if returned.is_null() {
-        return Ok(Ok(None));
-    }
-    if returned.is_undefined() {
-        return shape("the function returned nothing, not a message or null".into());
-    }
-    let Some(object) = returned.as_object().filter(|_| !returned.is_function()) else {
-        return shape(format!("the function returned {}, not a message or null", returned.type_name()));
-    };
-    if returned.is_promise() {
-        return shape("the function returned a promise, not a message or null".into());
-    }
-    let data: Value<'_> = object.get("data")?;
-    let Some(data) = data.as_string() else {
-        return shape(format!("the data of the returned message is of the type {}, not a string", data.type_name()));
-    };
-    // Counted before it is copied: many attributes can share one large string inside the interpreter.
-    let too_large = || shape(format!("the returned message is larger than {MAX_OUTPUT_BYTES} bytes"));
-    let length = data.clone().to_cstring()?.len();
-    // Binary data grows up to threefold as text.
-    if length > MAX_OUTPUT_BYTES && length != given.len() {
-        return too_large();
-    }
-    let text = match data.to_string() {
-        Ok(text) => text,
-        Err(rquickjs::Error::Utf8(_)) => return shape("the data of the returned message is not valid Unicode".into()),
-        Err(error) => return Err(error),
-    };
-    let data = if text == given {
-        original.data()
-    } else if given.as_bytes() != original.data() && text.contains(char::REPLACEMENT_CHARACTER) {
-        return shape("the function changed data that is not UTF-8, which would corrupt it".into());
-    } else {
-        text.as_bytes()
-    };
-    let mut bytes = data.len();
-    if bytes > MAX_OUTPUT_BYTES {
-        return too_large();
-    }
-    let attributes: Value<'_> = object.get("attributes")?;
-    let mut pairs = Vec::new();
-    if let Some(attributes) = attributes.as_object() {
-        for pair in attributes.props::<String, Value<'_>>() {
-            let (key, value) = pair?;
-            let Some(value) = value.as_string() else {
-                let kind = value.type_name();
-                return shape(format!(
-                    "the attribute '{}' of the returned message is of the type {kind}, not a string",
-                    clipped(&key)
-                ));
-            };
-            bytes += ATTRIBUTE_BYTES + key.len() + value.clone().to_cstring()?.len();
-            if bytes > MAX_OUTPUT_BYTES {
-                return too_large();
-            }
-            match value.to_string() {
-                Ok(value) => pairs.push((key, value)),
-                Err(rquickjs::Error::Utf8(_)) => return shape(format!("the attribute '{}' is not valid Unicode", clipped(&key))),
-                Err(error) => return Err(error),
-            }
-        }
-    } else if !attributes.is_null() && !attributes.is_undefined() {
-        return shape(format!("the attributes of the returned message are of the type {}", attributes.type_name()));
-    }
-    if data.is_empty() && pairs.is_empty() {
-        return shape("the returned message has neither data nor attributes".into());
-    }
-    let pairs = pairs.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    Ok(Ok(Some(EncodedMessage::encode(data, pairs, original.ordering_key()))))
-}
-
 /// What went wrong, without running code that has had its time.
 fn explain(error: CaughtError<'_>, limit: &Limit) -> TransformError {
     if limit.passed.get() {
@@ -396,9 +291,4 @@ fn position(stack: &str) -> Option<(u32, u32)> {
             Some((numbers.next()??, numbers.next()??))
         })
         .next()
-}
-
-/// `2026-01-31T12:00:00Z`.
-fn whole_seconds(ms: u64) -> String {
-    prost_types::Timestamp { seconds: (ms / 1000) as i64, nanos: 0 }.to_string()
 }
