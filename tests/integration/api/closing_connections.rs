@@ -69,7 +69,7 @@ async fn send(fixture: &Fixture, request: &[u8], start: &[u8]) -> TcpStream {
 async fn late_bytes_do_not_cut_off_the_last_response(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|subscription| subscription.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
 
     for drains in [false, true] {
         let mut streams = Vec::new();
@@ -131,7 +131,7 @@ async fn clients_that_do_not_read_do_not_delay_a_shutdown(backend: Backend) {
         streams.push(stream);
     }
 
-    let (topic, subscription) = api.pair_with(|subscription| subscription.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     let mut pulls = Vec::new();
     for request in [http1_pull(&subscription), http2_pull(&subscription)] {
         api.publish_texts(&topic, &[&large]).await;
@@ -151,7 +151,7 @@ async fn a_shutdown_waits_for_a_slow_reader(backend: Backend) {
 
     let fixture = Fixture::start_with(backend, &[("DRAIN_SECONDS", "600")]).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|subscription| subscription.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     let mut pulls = Vec::new();
     for request in [http1_pull(&subscription), http2_pull(&subscription)] {
         api.publish_texts(&topic, &[&"x".repeat(LARGE_BYTES)]).await;

@@ -148,7 +148,7 @@ async fn scheduled_messages_and_a_pause_start_no_consumers(backend: Backend) {
 async fn every_node_tells_the_backlog_of_the_whole_broker(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     let size = trigger(&[("subscriptionName", &subscription), ("value", "2.5"), ("activationValue", "1")]);
     let mode = |mode| trigger(&[("subscriptionName", "billing"), ("projectId", &api.project), ("mode", mode)]);
     for scaler in &scalers(&fixture) {

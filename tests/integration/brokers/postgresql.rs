@@ -70,7 +70,7 @@ async fn a_message_is_published_if_and_when_its_transaction_commits(backend: Bac
 async fn competing_nodes_publish_each_row_once_and_in_order_across_crashes(backend: Backend) {
     let mut fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     let client = database(&fixture).connect("landline").await;
     for batch in 0..4 {
         let sql =

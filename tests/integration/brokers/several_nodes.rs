@@ -216,7 +216,7 @@ async fn a_changed_subscription_is_in_force_on_the_other_node_at_once(backend: B
 async fn the_inflight_cap_holds_over_all_nodes(backend: Backend) {
     let fixture = Fixture::start_with(backend, &[("MAX_INFLIGHT_PER_SUBSCRIPTION", "6")]).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     let (here, there) = both(&fixture, &api).await;
     api.publish(&topic, (0..20).map(|n| message(n.to_string()))).await;
     let mut received = here.pull(&subscription, 4).await;

@@ -20,7 +20,7 @@ fn inspect(fixture: &Fixture, subscription: &str) -> Result<String, String> {
 async fn a_subscription_shows_its_counts_keys_and_leases(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     api.publish(&topic, (0..5).map(|n| message(n.to_string()))).await;
     let received = api.pull(&subscription, 3).await;
     api.ack(&subscription, &received[..1]).await;
@@ -46,7 +46,7 @@ async fn a_subscription_shows_its_counts_keys_and_leases(backend: Backend) {
 async fn the_backlog_is_shown_whether_or_not_the_node_runs(backend: Backend) {
     let mut fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     api.publish_texts(&topic, &["a", "b", "c"]).await;
     api.pull(&subscription, 2).await;
     let check = |fixture: &Fixture| {

@@ -50,7 +50,7 @@ async fn a_crash_keeps_everything(backend: Backend) {
     let dead = api.create_topic("dead").await;
     let policy = DeadLetterPolicy { dead_letter_topic: dead, max_delivery_attempts: 5 };
     let backoff = RetryPolicy { minimum_backoff: Some(seconds(600)), maximum_backoff: Some(seconds(600)) };
-    let (topic, plain) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, plain) = api.pair().await;
     let counted = api.create_subscription_with("counted", &topic, |s| s.dead_letter_policy = Some(policy)).await;
     let delayed = api.create_subscription_with("delayed", &topic, |s| s.retry_policy = Some(backoff)).await;
     let set = |s: &mut landline::api::proto::pubsub::Subscription| {

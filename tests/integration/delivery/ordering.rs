@@ -305,7 +305,7 @@ async fn a_backoff_holds_only_its_key(backend: Backend) {
             s.retry_policy = Some(RetryPolicy { minimum_backoff: Some(seconds(600)), maximum_backoff: Some(seconds(600)) });
         })
         .await;
-    let mut stream = api.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
+    let mut stream = api.stream(&subscription).await;
     api.publish(&topic, [message("k1").key("k")]).await;
     let first = stream.message().await;
     api.nack(&subscription, [&first]).await;
@@ -418,7 +418,7 @@ async fn a_failing_message_takes_its_key_with_it_and_is_counted_alone(backend: B
         })
         .await;
     api.publish(&topic, ["bad", "good1", "good2"].map(|m| message(m).key("k"))).await;
-    let mut stream = api.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
+    let mut stream = api.stream(&subscription).await;
     let mut received = stream.messages(3).await;
     for attempt in 2..=5 {
         api.nack(&subscription, &received).await;

@@ -164,7 +164,7 @@ async fn one_pull_answers_as_many_as_there_are(backend: Backend) {
 async fn cancelled_pulls_swallow_nothing(backend: Backend) {
     let fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     for round in 0..10 {
         // Half of the calls have connections of their own, which end with their call.
         let mut connections = Vec::new();
@@ -326,7 +326,7 @@ async fn an_ack_id_of_another_subscription_is_refused(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     for api in fixture.apis().await {
         let topic = api.create_topic("orders").await;
-        let first = api.create_subscription_with("sub1", &topic, |s| s.ack_deadline_seconds = 600).await;
+        let first = api.create_subscription("sub1", &topic).await;
         let second = api.create_subscription("sub2", &topic).await;
         api.publish_texts(&topic, &["m1"]).await;
         let received = api.pull(&first, 1).await;

@@ -353,7 +353,7 @@ async fn a_subscription_moves_back_and_forth_over_many_chunks(backend: Backend) 
             s.retain_acked_messages = true;
         })
         .await;
-    let plain = api.create_subscription_with("plain", &topic, |s| s.ack_deadline_seconds = 600).await;
+    let plain = api.create_subscription("plain", &topic).await;
     let single: Vec<_> = (0..SINGLE).map(|n| format!("single-{n}")).collect();
     for part in single.chunks(50) {
         futures::future::join_all(part.iter().map(|text| api.publish(&topic, [message(text)]))).await;

@@ -61,7 +61,7 @@ async fn an_expired_or_nacked_message_frees_its_slot(backend: Backend) {
 async fn a_unary_ack_frees_the_slot_of_the_stream(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     let set = |r: &mut StreamingPullRequest| {
         r.max_outstanding_messages = 2;
         r.stream_ack_deadline_seconds = 600;
@@ -214,7 +214,7 @@ async fn a_stalled_reader_does_not_hold_up_others(backend: Backend) {
 async fn a_burst_of_tiny_ack_requests_is_applied(backend: Backend) {
     let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     let set = |r: &mut StreamingPullRequest| {
         r.max_outstanding_messages = 200;
         r.stream_ack_deadline_seconds = 600;
@@ -276,7 +276,7 @@ async fn a_stream_is_closed_with_unavailable_after_its_time(backend: Backend) {
     let (topic, subscription) = api.pair().await;
     api.publish_texts(&topic, &["m1"]).await;
     let since = Instant::now();
-    let mut stream = api.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
+    let mut stream = api.stream(&subscription).await;
     let received = stream.message().await;
     let failure = stream.end(SOON).await.unwrap();
     assert_eq!(failure.code, Code::Unavailable);
@@ -314,8 +314,8 @@ async fn inflight_is_capped(backend: Backend) {
 async fn a_server_that_stops_ends_streams_with_unavailable_and_keeps_acks(backend: Backend) {
     let mut fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
-    let mut stream = api.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
+    let mut stream = api.stream(&subscription).await;
     api.publish(&topic, (0..100).map(|n| message(n.to_string()))).await;
     let received = stream.messages(100).await;
     stream.send(acks(&received.iter().map(|r| r.ack_id.as_str()).collect::<Vec<_>>()));

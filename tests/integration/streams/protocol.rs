@@ -293,7 +293,7 @@ async fn a_message_is_delivered_until_it_is_acked(backend: Backend) {
 async fn acks_sent_before_a_half_close_count(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    let (topic, subscription) = api.pair().await;
     for round in 0..10 {
         let mut stream = api.stream(&subscription).await;
         let texts: Vec<_> = (0..20).map(|n| format!("{round}-{n}")).collect();
