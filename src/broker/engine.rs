@@ -225,7 +225,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     // ---- Inspection of queues
 
-    /// The queue's state now.
+    /// The queue's state now. The monitor makes dozens of these calls at once, so they must not take a connection each.
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError>;
 
     /// The same with the deferred messages told apart. It takes longer.

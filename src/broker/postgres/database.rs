@@ -4,6 +4,7 @@ pub mod activity;
 pub mod commits;
 pub mod connection;
 pub mod durability;
+mod pipeline;
 mod pooler;
 pub mod stalls;
 pub mod standbys;
@@ -34,6 +35,7 @@ use self::{
     activity::Waits,
     connection::{Connection, Listener},
     durability::Durability,
+    pipeline::{Newest, Pipeline},
     url::{Host, Url},
 };
 use crate::{broker::EngineError, util::task};
@@ -288,15 +290,26 @@ pub struct LazyConnection<'d> {
     database: &'d Database,
     purpose: Purpose,
     pooled: OnceCell<Pooled>,
+    /// While it is set, it takes the place of `pooled`.
+    pipeline: Option<Arc<Pipeline>>,
 }
 
 impl LazyConnection<'_> {
     pub async fn get(&self) -> Result<&Connection, EngineError> {
+        if let Some(pipeline) = &self.pipeline {
+            return pipeline.get(self.database, self.purpose).await;
+        }
         Ok(self.pooled.get_or_try_init(|| Box::pin(self.database.get_for(self.purpose))).await?)
+    }
+
+    /// Makes the next statement use a connection of its own, as a transaction must.
+    pub fn leave_pipeline(&mut self) {
+        self.pipeline = None;
     }
 
     /// Returns the connection to the pool.
     pub fn release(&mut self) {
+        self.leave_pipeline();
         self.pooled.take();
     }
 
@@ -317,6 +330,7 @@ pub struct Database {
     withheld: Mutex<(usize, Instant)>,
     /// While set, calls fail at once instead of each waiting for a timeout.
     outage: Mutex<Option<EngineError>>,
+    newest_pipeline: Mutex<Newest>,
 }
 
 impl Database {
@@ -351,6 +365,7 @@ impl Database {
             shares: Purpose::ALL.map(|purpose| Arc::new(Semaphore::new(purpose.max_connections(server.url.pool_size)))),
             withheld: Mutex::new((0, Instant::now())),
             outage: Mutex::default(),
+            newest_pipeline: Mutex::new(Newest::new()),
             server,
         })
     }
@@ -361,7 +376,12 @@ impl Database {
     }
 
     pub fn lazy(&self, purpose: Purpose) -> LazyConnection<'_> {
-        LazyConnection { database: self, purpose, pooled: OnceCell::new() }
+        LazyConnection { database: self, purpose, pooled: OnceCell::new(), pipeline: None }
+    }
+
+    /// The same for short reads of queues, which share a [pipeline].
+    pub fn pipelined(&self) -> LazyConnection<'_> {
+        LazyConnection { pipeline: Some(self.newest_pipeline.lock().join()), ..self.lazy(Purpose::Delivery) }
     }
 
     /// Waits for a connection, also if the server grants fewer than `pool_size`. For tasks of which a node has only a few.

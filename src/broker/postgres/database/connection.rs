@@ -104,6 +104,8 @@ pub struct Connection {
     /// Cancelling it closes the socket. Statements are never cancelled on the server: see [`Connection::open`].
     closed: CancellationToken,
     in_transaction: AtomicBool,
+    /// Keeps the readers of a [pipeline](super::pipeline) from interleaving the transactions of [`Connection::query_tables`].
+    sending_transaction: Mutex<()>,
     /// Unknown behind a pooler.
     process_id: Option<i32>,
     /// Set while the connection is in use and counts towards the pool's size.
@@ -181,6 +183,7 @@ impl Connection {
             server,
             closed,
             in_transaction,
+            sending_transaction: Mutex::default(),
             process_id,
             permits: Mutex::default(),
             server_id,
@@ -315,11 +318,15 @@ impl Connection {
             return self.query(sql, params).await;
         }
         // `join3` polls in order, so the three share a round trip.
-        let statements = futures::future::join3(
+        let mut statements = pin!(futures::future::join3(
             self.client.batch_execute(BEGIN_BRIEF),
             self.execute(sql, params, false),
             self.client.batch_execute("COMMIT"),
-        );
+        ));
+        let statements = poll_fn(|context| {
+            let _sending = self.sending_transaction.lock();
+            statements.as_mut().poll(context)
+        });
         self.complete(async {
             let (begun, rows, ended) = statements.await;
             begun.and(ended).and(rows)

@@ -121,7 +121,11 @@ impl Worker {
 
     async fn attempt(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let Self { node, queue, state } = self;
-        let mut connection = node.database.lazy(if batch.change().is_some() { Purpose::Change } else { Purpose::Delivery });
+        let mut connection = match batch.change() {
+            Some(_) => node.database.lazy(Purpose::Change),
+            None if batch.has_stats() => node.database.pipelined(),
+            None => node.database.lazy(Purpose::Delivery),
+        };
         let mut action = state.begin_attempt(batch);
         loop {
             action = match action {
@@ -134,6 +138,9 @@ impl Worker {
                     Action::Read(read)
                 }
                 Action::Read(read) => {
+                    if read.locks {
+                        connection.leave_pipeline();
+                    }
                     let connection = connection.get().await?;
                     let sent = Instant::now();
                     let update = journal::read(connection, *queue, read.seen, read.cursor, read.wanted, read.locks).await?;

@@ -192,3 +192,32 @@ async fn a_notification_that_the_server_rejects_fails_no_publish_and_is_sent_aga
     assert_mentions(&nodes.server.log(), "ERROR:  planted failure");
     assert_eq!(nodes.publisher.backlog(&nodes.queue).await, 1);
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn the_statistics_of_busy_queues_share_a_connection_and_a_round_trip() {
+    let mut nodes = Nodes::start().await;
+    let mut queues = Vec::new();
+    for id in 2..22 {
+        queues.push(nodes.publisher.queue(id, |config| config.retain_acked = id % 2 == 0).await);
+    }
+    nodes.publisher.publish(&["a"]).await;
+    join_all(queues.iter().map(|queue| nodes.subscriber.pull(queue, 1))).await;
+    nodes.publisher.publish(&["b", "c"]).await;
+
+    let broker = &nodes.publisher.broker;
+    let read_all = || join_all(queues.iter().map(|queue| broker.stats(queue)));
+    for stats in read_all().await.into_iter().map(Result::unwrap) {
+        assert_eq!((stats.undelivered_messages, stats.outstanding_messages), (3, 1));
+    }
+    assert!(!nodes.server.log().contains("transaction in progress"));
+
+    // No connection can be opened later, so these are too few for a read on each.
+    drop(join_all((0..4).map(|_| broker.node.database.get())).await);
+    let reads = nodes.calls(&["read_journal"]);
+    nodes.relay.swallow_answers(true);
+    tokio::select! {
+        stats = read_all() => panic!("there was no response: {stats:?}"),
+        () = eventually("every read has arrived", async || nodes.calls(&["read_journal"]) >= reads + queues.len()) => {}
+    }
+}

@@ -152,12 +152,12 @@ impl Inventory {
 
     /// Slow reads come last: those that take a census, and then those that failed before, which stop at the next failure.
     async fn refresh_in_batches(&self, items: Vec<Item>) -> Result<(), ConnectorError> {
-        let (mut failed, mut others): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| item.is_unreadable);
-        others.sort_by_key(|item| item.summary.has_timetable);
+        let (mut failed, others): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| item.is_unreadable);
+        let (mut delayed, mut plain): (Vec<_>, Vec<_>) = others.into_iter().partition(|item| item.summary.has_timetable);
         failed.sort_by_key(|item| item.read_at);
 
         let mut outcome = Ok(());
-        for items in others.chunks_mut(MAX_CHANGED_READS) {
+        for items in plain.chunks_mut(MAX_CHANGED_READS).chain(delayed.chunks_mut(MAX_CHANGED_READS)) {
             outcome = outcome.and(self.refresh(items).await);
             tokio::task::yield_now().await;
         }

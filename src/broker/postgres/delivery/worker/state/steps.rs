@@ -45,6 +45,10 @@ impl Batch {
     pub fn change(&self) -> Option<&Change> {
         if let [Call::Change(change, ..)] = self.calls.as_slice() { Some(change) } else { None }
     }
+
+    pub fn has_stats(&self) -> bool {
+        self.calls.iter().any(|call| matches!(call, Call::Stats(_)))
+    }
 }
 
 /// What the worker must do to continue an attempt. An error ends the attempt.
