@@ -12,7 +12,7 @@ const LATEST: usize = MIGRATIONS.len() + 1;
 pub const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtextextended('landline.migrations', 0))";
 
 /// Revision N is at index N - 1. The last release still runs on the schema after a revision.
-pub const REVISIONS: [&str; 11] = [
+pub const REVISIONS: [&str; 12] = [
     include_str!("revisions/0001_write_checks.sql"),
     include_str!("revisions/0002_outbox.sql"),
     include_str!("revisions/0003_trimming.sql"),
@@ -24,6 +24,7 @@ pub const REVISIONS: [&str; 11] = [
     include_str!("revisions/0009_growth.sql"),
     include_str!("revisions/0010_unused.sql"),
     include_str!("revisions/0011_runs.sql"),
+    include_str!("revisions/0012_entries.sql"),
 ];
 
 /// The key's name tells this table from an application's table of the same name.
