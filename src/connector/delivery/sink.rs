@@ -48,7 +48,8 @@ const MIN_ACK_RETRY: Duration = Duration::from_secs(10);
 pub(crate) struct Limits {
     /// Concurrent deliveries; 0 pauses.
     pub deliveries: usize,
-    /// The size of one delivery. With 0 messages, a serial sink gets only those that it has kept.
+    /// The size of one delivery. A concurrent sink always gets one message. With 0 messages, a serial sink gets only those that it
+    /// has kept.
     pub wanted: Wanted,
     /// When to ask again if nothing else happens.
     pub recheck_at: Option<Instant>,
