@@ -264,7 +264,9 @@ impl Outgoing {
         let deadline_ms = lease::first_deadline_ms(deadline_ms, self.delivery.max_lease_life_ms());
         let wanted = Wanted { messages, bytes, deadline_ms, max_inflight: self.delivery.options.max_inflight_per_subscription };
         let held_nothing = self.consumer.session().outstanding_messages() == 0;
+        let began = Instant::now();
         let found = self.consumer.lease(&self.delivery, &entry, wanted).await?;
+        self.sharing.record_call(began.elapsed());
         self.gauge.set(StreamState::Waiting);
         match found {
             Found::Nothing if held_nothing => self.sharing = Sharing::default(),
