@@ -6,6 +6,7 @@ from collections.abc import Callable
 from comparison.systems import BROKERS, POSTGRES, REDIS
 
 from .messages import DEAD_LETTERS, NACK, Traffic, bare_insert, forwarding, in_memory, nats_fetch, transform
+from .retention import RetentionChange
 from .sample import PROJECT, Run, Sample, output_of
 
 
@@ -138,4 +139,6 @@ CASES = {
     "insert": reference("A bare `INSERT` of 1 MB", bare_insert, (POSTGRES,)),
     "publish-large": publishing("Publish 1 MB", Traffic(200, LARGE), "insert", 2 / 3),
     "publish-large-rest": publishing("Publish 1 MB over REST", Traffic(200, f"{LARGE} -via=rest"), "publish-large", None),
+    "retention-few": reference("Subscriptions that follow a change of their topic's retention, of 300", RetentionChange(300)),
+    "retention": Case("The same, of 3,000", RetentionChange(3000), "retention-few", 1, True),
 }
