@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::broker::{
+    DeliveryState,
     conformance::Shorthand,
     engine::bulk::{Bulk, Scope},
     postgres::background::compaction::Pass,
@@ -215,8 +216,13 @@ async fn history(steps: &[Step], compacts: bool) -> (Vec<String>, u64) {
     compact().await;
     for queue in &queues {
         let request = PeekRequest { queue: queue.clone(), from: 0, max_messages: 5000, max_bytes: u64::MAX };
-        let page = other.broker.peeked(request).await.unwrap();
-        seen.extend(page.messages.iter().map(|at| format!("{} {:?} {:?}", at.sequence, at.standing, &at.message[..12])));
+        for mut at in other.broker.peeked(request).await.unwrap().messages {
+            // Each history has its own sessions.
+            if let DeliveryState::Leased { began, .. } = &mut at.standing {
+                began.session = 0;
+            }
+            seen.push(format!("{} {:?} {:?}", at.sequence, at.standing, &at.message[..12]));
+        }
     }
     scope.snapshots.extend(has_snapshot.then_some(9));
     let mut export = other.broker.export(scope).await.unwrap();
