@@ -213,7 +213,6 @@ async fn history(steps: &[Step], compacts: bool) -> (Vec<String>, u64) {
             }
         }
     }
-    compact().await;
     for queue in &queues {
         let request = PeekRequest { queue: queue.clone(), from: 0, max_messages: 5000, max_bytes: u64::MAX };
         for mut at in other.broker.peeked(request).await.unwrap().messages {
@@ -247,6 +246,8 @@ mod weekly {
         fn compaction_changes_no_delivery_count_seek_or_export(mut steps in prop::collection::vec(step(), 40..90)) {
             // The history starts with a gap.
             steps.splice(0..0, [Step::Publish(50, 1), Step::Receive(0, 0), Step::Receive(1, 0), Step::Compact]);
+            // An export has expired messages until something reads their queue, which this step does in both histories.
+            steps.push(Step::Compact);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let [(plain, none), (compacted, some)] = [false, true].map(|compacts| runtime.block_on(history(&steps, compacts)));
             prop_assert_eq!(none, 0);
