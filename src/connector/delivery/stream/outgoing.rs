@@ -25,6 +25,7 @@ use crate::{
             consumer::{Consumer, Found, Wanted},
             outage::OutageWatch,
             profile::Profile,
+            screen::key_of,
             subscription_state::SubscriptionState,
         },
         observer::{
@@ -266,7 +267,6 @@ impl Outgoing {
         let held_nothing = self.consumer.session().outstanding_messages() == 0;
         let began = Instant::now();
         let found = self.consumer.lease(&self.delivery, &entry, wanted).await?;
-        self.sharing.record_call(began.elapsed());
         self.gauge.set(StreamState::Waiting);
         match found {
             Found::Nothing if held_nothing => self.sharing = Sharing::default(),
@@ -275,6 +275,9 @@ impl Outgoing {
             Found::Changed | Found::Screened => self.consumer.session().wake(),
             Found::Gone if self.gone < MAX_GONE => self.gone += 1,
             Found::Gone => return Err(EngineError::Gone.into()),
+            Found::Messages(ref batch) if is_ordered => {
+                self.sharing.record_call(began.elapsed(), batch.messages.iter().map(|leased| key_of(&leased.message)));
+            }
             Found::Nothing | Found::Messages(_) => {}
         }
         Ok(Some(found))
