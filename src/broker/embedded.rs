@@ -534,7 +534,7 @@ impl Engine for Embedded {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { name: "embedded", multiple_nodes: false, pipelines_calls: false }
+        Capabilities { name: "embedded", multiple_nodes: false, pipelines_calls: false, pipelines_stats: false }
     }
 
     fn guarantee(&self) -> super::Guarantee {

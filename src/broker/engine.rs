@@ -225,7 +225,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     // ---- Inspection of queues
 
-    /// The queue's state now. The monitor makes dozens of these calls at once, so they must not take a connection each.
+    /// The queue's state now.
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError>;
 
     /// The same with the deferred messages told apart. It takes longer.
@@ -248,7 +248,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     // ---- Inspection of the engine
 
-    /// The engine's name and fixed properties.
+    /// The engine's name and properties.
     fn capabilities(&self) -> Capabilities;
 
     /// The durability in effect, as last observed. Does not block.

@@ -414,7 +414,8 @@ impl Engine for Postgres {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { name: "PostgreSQL", multiple_nodes: true, pipelines_calls: false }
+        let pipelines_stats = !self.is_read_only && self.node.database.can_pipeline();
+        Capabilities { name: "PostgreSQL", multiple_nodes: true, pipelines_calls: false, pipelines_stats }
     }
 
     fn guarantee(&self) -> Guarantee {

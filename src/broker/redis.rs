@@ -364,7 +364,7 @@ impl Engine for Redis {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { name: "Redis", multiple_nodes: true, pipelines_calls: true }
+        Capabilities { name: "Redis", multiple_nodes: true, pipelines_calls: true, pipelines_stats: true }
     }
 
     fn guarantee(&self) -> super::Guarantee {

@@ -2,7 +2,7 @@
 
 use crate::model::meter::HistogramView;
 
-/// Fixed properties of an engine.
+/// The properties of an engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Capabilities {
     /// The engine's name, for operators.
@@ -12,6 +12,8 @@ pub struct Capabilities {
     pub multiple_nodes: bool,
     /// Concurrent calls share a connection and a round trip, instead of each taking a connection from a pool.
     pub pipelines_calls: bool,
+    /// The same for calls of [`Engine::stats`](super::Engine::stats).
+    pub pipelines_stats: bool,
 }
 
 /// What may need an operator's attention. An engine leaves the conditions that it cannot have at their defaults.

@@ -113,6 +113,8 @@ pub struct Server {
     pub only_reads: AtomicBool,
     /// The schema is current and the node writes batches, so new pooled connections are warmed up for them.
     pub writes_batches: AtomicBool,
+    /// Whether the newest connection [has a session](Connection::has_session).
+    pub has_sessions: AtomicBool,
     /// The driver's buffers of all connections.
     pub buffer_bytes: AtomicUsize,
     /// Identifies the server that the newest connection reached; 0 once that is no longer the primary.
@@ -174,6 +176,7 @@ impl Server {
 
     async fn open(self: &Arc<Self>, host: &Host, listener: Option<Listener>) -> Result<Connection, String> {
         let connection = Connection::open(self.clone(), host, listener).await?;
+        self.has_sessions.store(connection.has_session(), Relaxed);
         if connection.has_session() {
             connection.script(SESSION_TIMEOUTS).await.map_err(|error| error.to_string())?;
         }
@@ -277,6 +280,7 @@ impl Deref for Pooled {
 
 impl Drop for Pooled {
     fn drop(&mut self) {
+        self.set_shared(false);
         self.permits = self.replace_permits(None);
         let is_replaced = self.permits.is_none();
         if is_replaced || self.in_transaction() || self.should_free_buffers() {
@@ -356,6 +360,7 @@ impl Database {
             busy_processes: watch::Sender::default(),
             only_reads: false.into(),
             writes_batches: false.into(),
+            has_sessions: false.into(),
         });
         let max_size = server.url.pool_size + MAX_HUNG_CONNECTIONS;
         let pool = Pool::builder(Manager(server.clone())).max_size(max_size).queue_mode(QueueMode::Lifo).build();
@@ -379,9 +384,15 @@ impl Database {
         LazyConnection { database: self, purpose, pooled: OnceCell::new(), pipeline: None }
     }
 
-    /// The same for short reads of queues, which share a [pipeline].
+    /// The same for short reads of queues, which share a [pipeline] if they can.
     pub fn pipelined(&self) -> LazyConnection<'_> {
-        LazyConnection { pipeline: Some(self.newest_pipeline.lock().join()), ..self.lazy(Purpose::Delivery) }
+        let pipeline = self.can_pipeline().then(|| self.newest_pipeline.lock().join());
+        LazyConnection { pipeline, ..self.lazy(Purpose::Delivery) }
+    }
+
+    /// When one statement has its response, PgBouncer can give the server to another client, with a part of the next statement.
+    pub fn can_pipeline(&self) -> bool {
+        self.server.has_sessions.load(Relaxed)
     }
 
     /// Waits for a connection, also if the server grants fewer than `pool_size`. For tasks of which a node has only a few.

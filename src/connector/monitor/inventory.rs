@@ -32,10 +32,10 @@ use crate::{
 /// Changed records are read one by one, unless they are more than this number and more than this fraction of all records.
 const MAX_SINGLE_READS: usize = 100;
 const SINGLE_READS_DIVISOR: usize = 10;
-/// Reads of statistics share connections and round trips, so a thousand backlogs take as long as 16 single ones.
+/// Each can take a connection to the broker from deliveries.
+const CONCURRENT_READS: usize = 4;
+/// The same if they take none, or if a scrape is waiting. A thousand backlogs then take 16 round trips.
 const MAX_CONCURRENT_READS: usize = 64;
-/// The limit if each read can take a connection to the broker from deliveries, as a census can, and no scrape is waiting.
-const CONCURRENT_CENSUSES: usize = 4;
 
 /// The transforms that a diagnosis reports. A summary omits the others, because their code can be large.
 fn diagnosed(transforms: &[MessageTransform]) -> Vec<MessageTransform> {
@@ -331,9 +331,10 @@ impl Inventory {
     /// Reads the backlogs of `items` from the broker and remembers them.
     pub async fn refresh(&self, items: &mut [Item]) -> Result<(), ConnectorError> {
         let bulk = self.read_in_bulk(items).await?;
-        let takes_connections =
-            !self.broker.capabilities().pipelines_calls && items.iter().any(|item| item.summary.has_timetable);
-        let concurrency = if takes_connections { CONCURRENT_CENSUSES } else { MAX_CONCURRENT_READS };
+        let capabilities = self.broker.capabilities();
+        let takes_census = items.iter().any(|item| item.summary.has_timetable);
+        let is_pipelined = if takes_census { capabilities.pipelines_calls } else { capabilities.pipelines_stats };
+        let concurrency = if is_pipelined { MAX_CONCURRENT_READS } else { CONCURRENT_READS };
         self.finish_refresh(items, bulk, concurrency).await
     }
 

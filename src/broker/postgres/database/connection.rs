@@ -104,7 +104,9 @@ pub struct Connection {
     /// Cancelling it closes the socket. Statements are never cancelled on the server: see [`Connection::open`].
     closed: CancellationToken,
     in_transaction: AtomicBool,
-    /// Keeps the readers of a [pipeline](super::pipeline) from interleaving the transactions of [`Connection::query_tables`].
+    /// Whether it is a [pipeline](super::pipeline).
+    is_shared: AtomicBool,
+    /// Keeps the readers of a pipeline from interleaving the transactions of [`Connection::query_tables`].
     sending_transaction: Mutex<()>,
     /// Unknown behind a pooler.
     process_id: Option<i32>,
@@ -183,6 +185,7 @@ impl Connection {
             server,
             closed,
             in_transaction,
+            is_shared: AtomicBool::new(false),
             sending_transaction: Mutex::default(),
             process_id,
             permits: Mutex::default(),
@@ -248,6 +251,10 @@ impl Connection {
 
     pub fn close(&self) {
         self.closed.cancel();
+    }
+
+    pub(super) fn set_shared(&self, is_shared: bool) {
+        self.is_shared.store(is_shared, Relaxed);
     }
 
     pub(super) fn replace_permits(&self, permits: Option<Permits>) -> Option<Permits> {
@@ -462,11 +469,16 @@ impl Connection {
 
     /// Lets another connection take this one's place in the pool if it hangs. The request continues, because the network may
     /// only be slow. A busy server gets no further connections, which would add to its load.
+    ///
+    /// A pipeline is closed instead, because the deliveries of all its queues would wait.
     async fn complete_slow<T>(&self, request: impl Future<Output = T> + Unpin) -> T {
         match select(request, pin!(self.found_hanging())).await {
             Either::Left((response, _)) => response,
             Either::Right(((), request)) => {
                 self.replace_permits(None);
+                if self.is_shared.load(Relaxed) {
+                    self.close();
+                }
                 request.await
             }
         }

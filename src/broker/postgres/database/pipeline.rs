@@ -24,7 +24,8 @@ pub struct Pipeline(OnceCell<Result<Pooled, EngineError>>);
 impl Pipeline {
     /// The readers share a failure too. Otherwise each would wait for the timeouts of those before it.
     pub async fn get(&self, database: &Database, purpose: Purpose) -> Result<&Connection, EngineError> {
-        self.0.get_or_init(|| Box::pin(database.get_for(purpose))).await.as_deref().map_err(Clone::clone)
+        let take = async || database.get_for(purpose).await.inspect(|pooled| pooled.set_shared(true));
+        self.0.get_or_init(|| Box::pin(take())).await.as_deref().map_err(Clone::clone)
     }
 
     fn has_failed(&self) -> bool {

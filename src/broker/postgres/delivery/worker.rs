@@ -123,7 +123,7 @@ impl Worker {
         let Self { node, queue, state } = self;
         let mut connection = match batch.change() {
             Some(_) => node.database.lazy(Purpose::Change),
-            None if batch.has_stats() => node.database.pipelined(),
+            None if batch.is_only_stats() => node.database.pipelined(),
             None => node.database.lazy(Purpose::Delivery),
         };
         let mut action = state.begin_attempt(batch);

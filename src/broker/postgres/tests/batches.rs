@@ -222,3 +222,22 @@ async fn more_hung_connections_than_the_pool_has_do_not_stop_the_other_topics() 
         assert!(hanging.iter().all(|publish| !publish.is_finished()));
     }
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_read_of_statistics_that_hangs_ends_before_the_statement_timeout() {
+    let server = Server::start("");
+    let link = Proxy::start(server.port);
+    let mut rig = Rig::on(&server::url(&[link.port])).await;
+    let queue = rig.queue(1, |_| {}).await;
+    for text in ["a", "b", "c"] {
+        rig.publish(&[text]).await;
+    }
+
+    let read = async {
+        let error = rig.broker.stats(&queue).await.unwrap_err();
+        assert!(!error.to_string().contains("did not respond"), "{error}");
+    };
+    link.hang_at("landline.totals", read).await;
+    assert_eq!(rig.consume(&queue).await, ["a", "b", "c"]);
+}

@@ -46,6 +46,7 @@ async fn polling_wakes_other_nodes_behind_pgbouncer() {
     let b = a.peer(&url).await;
     changes_reach_the_other_node(a, &b).await;
     assert!(!b.broker.node.database.get().await.unwrap().is_direct());
+    assert!(!b.broker.capabilities().pipelines_stats);
     assert!(!server.log().contains("LISTEN"));
     b.peer(&format!("{url}?listen=on")).await;
     assert!(server.log().contains("LISTEN"));

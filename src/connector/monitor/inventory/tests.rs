@@ -7,7 +7,10 @@ use super::*;
 use crate::{
     broker::{
         embedded::Embedded,
-        engine::forwarding::{Forwarding, Node},
+        engine::{
+            capabilities::Capabilities,
+            forwarding::{Forwarding, Node},
+        },
     },
     connector::{
         Connector, Options,
@@ -25,6 +28,10 @@ struct Distant {
 impl Forwarding for Distant {
     fn engine(&self, _: Node) -> &dyn Engine {
         self.inner.as_ref()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { pipelines_stats: true, ..self.inner.capabilities() }
     }
 
     async fn stats(&self, _: &QueueRef) -> Result<QueueStats, EngineError> {

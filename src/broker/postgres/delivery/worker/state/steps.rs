@@ -46,8 +46,8 @@ impl Batch {
         if let [Call::Change(change, ..)] = self.calls.as_slice() { Some(change) } else { None }
     }
 
-    pub fn has_stats(&self) -> bool {
-        self.calls.iter().any(|call| matches!(call, Call::Stats(_)))
+    pub fn is_only_stats(&self) -> bool {
+        !self.calls.is_empty() && self.calls.iter().all(|call| matches!(call, Call::Stats(_)))
     }
 }
 
