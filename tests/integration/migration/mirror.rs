@@ -219,13 +219,17 @@ async fn what_the_destination_refuses_is_given_back_and_holds_up_only_its_key(ba
 }
 
 async fn a_mirror_outlives_its_destination(backend: Backend) {
-    let (source, mut target) = (Fixture::start(backend).await, Fixture::start(backend).await);
+    let source = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
+    let mut target = Fixture::start(backend).await;
     let (here, there) = (source.api().await, target.api().await);
     let (from, subscription) = here.pair().await;
     let (to, arrived) = there.pair().await;
     let mirror = Mirror::start(source.nodes[0].address, target.nodes[0].address, &subscription, &to, target.folder.path());
     here.publish_texts(&from, &["before"]).await;
     assert_eq!(there.take(&arrived).await.text(), "before");
+
+    // Without the response to its publish, the mirror would copy the message again.
+    eventually("the mirror's ack", SOON, async || drained(&source.admins[0], &subscription, "0s").await.0 == 200).await;
     target.nodes[0].kill();
     here.publish_texts(&from, &["meanwhile"]).await;
     eventually("the mirror notices", SOON, async || mirror.log().contains("Publish: ")).await;
