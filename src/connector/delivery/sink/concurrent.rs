@@ -249,7 +249,7 @@ impl<S: Sink> Driver<S> {
         let is_limited = entry.controls.max_outstanding.is_some() || S::interval(entry).is_some() || !entry.transforms.is_empty();
         // Unsent messages must not take the place of other keys' deliveries.
         let room = (max_inflight as usize / self.window).max(1);
-        if is_limited { 1 } else { self.shared.runs.length().min(room) }
+        if is_limited { 1 } else { self.shared.runs.length(self.window).min(room) }
     }
 
     /// Starts up to `capacity` deliveries. Returns whether to continue at once.

@@ -24,6 +24,8 @@ use crate::connector::{
 };
 
 pub(super) const MAX_LENGTH: usize = 10;
+/// A lease for a whole window has room for this many keys. Failures shrink the window, and a key that always fails would fill it.
+const MIN_KEYS: usize = 4;
 /// After this long, a run releases its unsent messages. A slow delivery then holds only its own lease and memory.
 pub(super) const MAX_TIME: Duration = Duration::from_millis(250);
 
@@ -43,8 +45,9 @@ pub(super) struct Runs {
 }
 
 impl Runs {
-    pub fn length(&self) -> usize {
-        self.length.load(Relaxed).clamp(1, MAX_LENGTH)
+    /// `window` is the number of deliveries that the sink accepts at once.
+    pub fn length(&self, window: usize) -> usize {
+        self.length.load(Relaxed).min(window / MIN_KEYS).clamp(1, MAX_LENGTH)
     }
 
     fn record(&self, deliveries: usize, elapsed: Duration) {

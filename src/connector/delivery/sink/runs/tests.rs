@@ -26,6 +26,7 @@ const SLOW: Duration = Duration::from_secs(60);
 /// The messages have one key, and their number as data.
 #[derive(Default)]
 struct Destination {
+    window: Option<usize>,
     slow: Range<u8>,
     /// The first attempt of this message fails.
     failing: Option<u8>,
@@ -54,7 +55,7 @@ impl Sink for Arc<Destination> {
 
     fn limits(&self, _: &SubscriptionEntry) -> Limits {
         let wanted = Wanted { messages: 1, bytes: 1 << 20, deadline_ms: 600_000, max_inflight: 20_000 };
-        Limits { deliveries: 100, wanted, recheck_at: None }
+        Limits { deliveries: self.window.unwrap_or(100), wanted, recheck_at: None }
     }
 
     async fn deliver(&self, _: &SubscriptionEntry, batch: &mut LeaseBatch, _: &Arc<Term>) -> Vec<Verdict> {
@@ -95,6 +96,15 @@ async fn a_fast_destination_gets_a_key_in_runs() {
     assert_eq!(destination.numbers_and_attempts(), first_attempts(0..25));
     assert_eq!(destination.run_lengths(), [1, MAX_LENGTH, MAX_LENGTH, 4]);
     assert_eq!(destination.overlaps.load(Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_leaves_most_of_a_small_window_to_other_keys() {
+    for (window, lengths) in [(4, &[1; 5][..]), (8, &[1, 2, 2])] {
+        let (rig, name, destination) = deliver(5, Destination { window: Some(window), ..Destination::default() }).await;
+        eventually(|| async { rig.backlog(&name).await == 0 }).await;
+        assert_eq!(destination.run_lengths(), lengths);
+    }
 }
 
 #[tokio::test(start_paused = true)]
