@@ -348,15 +348,29 @@ impl Topics {
                 self.encryption.accept(&next.topic, &mut next.key_history)?;
             }
 
-            if !was_written(self.catalog.change(written(&next, Expect::Version(version))?).await)? {
+            let sets_retention = paths.iter().any(|path| path.field == Field::Retention);
+            if !self.write_update(&next, version, sets_retention).await? {
                 return Ok(None);
-            }
-            if paths.iter().any(|path| path.field == Field::Retention) {
-                self.retention.align_subscriptions_of(&next.topic).await?;
             }
             Ok(Some(Some(self.view(next).await?)))
         })
         .await
+    }
+
+    /// Returns false if another change came first. It continues if the caller stops waiting: the topic would show a retention period
+    /// that some of its subscriptions do not have.
+    async fn write_update(&self, next: &StoredTopic, version: u64, sets_retention: bool) -> Result<bool, ConnectorError> {
+        let change = written(next, Expect::Version(version))?;
+        let (catalog, retention, topic) = (self.catalog.clone(), self.retention.clone(), next.topic.clone());
+
+        let task = crate::util::task::spawn(async move {
+            let is_written = was_written(catalog.change(change).await)?;
+            if is_written && sets_retention {
+                retention.align_subscriptions_of(&topic).await?;
+            }
+            Ok(is_written)
+        });
+        task.await.unwrap_or_else(|error| Err(ConnectorError::Unavailable(format!("the change was interrupted: {error}"))))
     }
 
     /// Stores the history unless the topic has changed since `entry` was read. Either way, the caller must look the topic up again.

@@ -154,3 +154,34 @@ impl Retention {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        connector::{
+            draft::{Span, TopicDraft},
+            rig::{Rig, eventually},
+        },
+        model::TopicName,
+    };
+
+    #[tokio::test]
+    async fn subscriptions_follow_their_topic_after_its_caller_has_left() {
+        const MONTH_MS: u64 = 30 * 86_400_000;
+        let rig = Rig::new().await;
+        let name = rig.subscription("sub", |subscription| subscription.message_retention_ms = 600_000).await;
+        let (records, topic) = (&rig.connector.resources.records, TopicName::new("p1", "topic").unwrap());
+
+        let draft =
+            TopicDraft { name: topic.to_string(), message_retention: Some(Span::from_ms(MONTH_MS)), ..Default::default() };
+        let mask = ["message_retention_duration".to_owned()];
+        let mut update = Box::pin(rig.connector.update_topic(draft, &mask));
+        while records.read_topic(&topic).await.unwrap().0.message_retention_ms.is_none() {
+            assert!(futures::poll!(&mut update).is_pending());
+            tokio::task::yield_now().await;
+        }
+        drop(update);
+
+        eventually(|| async { records.read_stored_subscription(&name).await.unwrap().0.retention_ms() == MONTH_MS }).await;
+    }
+}
