@@ -16,7 +16,6 @@ use rquickjs::{
 };
 use rustix::time::{ClockId, clock_gettime};
 
-use self::conversion::Conversion;
 pub(crate) use self::locale::UnsupportedCall;
 use crate::model::{EncodedMessage, MessageTransform, text::clipped};
 
@@ -83,7 +82,6 @@ pub struct Metadata {
 pub struct Instance {
     // Dropped in this order.
     function: Persistent<Function<'static>>,
-    conversion: Conversion,
     context: Context,
     runtime: Runtime,
     limit: Rc<Limit>,
@@ -159,10 +157,9 @@ impl Instance {
             watched.check()
         })));
         let context = builtins(&runtime).map_err(setup)?;
-        let conversion = context.with(|ctx| Conversion::new(&ctx)).map_err(setup)?;
         limit.start();
         let function = context.with(|ctx| load(&ctx, transform, &limit))?;
-        Ok(Self { function, conversion, context, runtime, limit, fresh: true })
+        Ok(Self { function, context, runtime, limit, fresh: true })
     }
 
     /// Whether no message has been here before.
@@ -189,11 +186,11 @@ impl Instance {
         // The strict conversion is several times faster.
         let data = str::from_utf8(message.data()).map_or_else(|_| String::from_utf8_lossy(message.data()), Into::into);
         self.context.with(|ctx| {
-            let outcome = self.conversion.arguments(&ctx, message, &data, metadata).and_then(|arguments| {
+            let outcome = conversion::arguments(&ctx, message, &data, metadata).and_then(|arguments| {
                 // The size of a message is not the function's fault.
                 self.limit.start();
                 let returned = self.function.clone().restore(&ctx)?.call(arguments)?;
-                self.conversion.result(&returned, message, &data)
+                conversion::result(&returned, message, &data)
             });
             match outcome.catch(&ctx) {
                 Ok(result) => result,
