@@ -103,7 +103,7 @@ fn fields(wire: &[u8]) -> impl Iterator<Item = Result<Field<'_>, Malformed>> {
     })
 }
 
-/// As a call, it takes several times as long, because its result passes through memory.
+/// Inlined, so that its result does not pass through memory.
 #[inline(always)]
 fn read_field(wire: &[u8], start: usize) -> Result<Field<'_>, Malformed> {
     let mut at = start;
@@ -344,7 +344,7 @@ impl EncodedMessage {
     pub(crate) fn with_plaintext(encrypted: &[u8], length: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
         let span = ciphertext_field(encrypted)?.span;
         // With spare capacity, `Bytes` would need a second allocation.
-        let mut wire = Vec::with_capacity(encrypted.len() - span.len() + 1 + varint_len(length as u64) + length);
+        let mut wire = Vec::with_capacity(encrypted.len() - span.len() + field_len(length));
         wire.extend_from_slice(&encrypted[..span.start]);
         if length > 0 {
             put_key(&mut wire, 1, 2);
