@@ -295,20 +295,20 @@ end
 
 local nack_each = for_each_group(nack_group)
 
-local function release_set(q, chunk, c, set)
+local function release_set(q, chunk, set)
     local list = {}
     each(set, function(index) list[#list + 1] = index end)
-    for at = #list, 1, -1 do put_back(q, chunk, c, list[at], true) end
+    for at = #list, 1, -1 do put_back(q, chunk, list[at], true) end
 end
 
-local function release(q, chunk, c, number, set)
-    for _, lease in ipairs((end_leases(q, chunk, number, set))) do release_set(q, chunk, c, lease.set) end
+local function release(q, chunk, number, set)
+    for _, lease in ipairs((end_leases(q, chunk, number, set))) do release_set(q, chunk, lease.set) end
 end
 
 local function release_group(q, text)
     local c, number, _, set = read_group(text)
     local chunk = not q.detached and get_chunk(q, c)
-    if chunk then release(q, chunk, c, number, set) end
+    if chunk then release(q, chunk, number, set) end
 end
 
 -- The times are at the end of the group.
@@ -348,7 +348,7 @@ local function revoke(q, session, known, after)
             chunk.leases, chunk.dirty = kept, true
             for _, lease in ipairs(lost) do
                 end_lease(q, c, lease, lease.set)
-                release_set(q, chunk, c, lease.set)
+                release_set(q, chunk, lease.set)
             end
         end
     end
@@ -407,13 +407,13 @@ local function for_unread(change)
 
             results[#results + 1] = sets.unread and pack_set(sets.unread) or ''
             results[#results + 1] = sets.read and pack_set(sets.read) or ''
-            if sets.unread and change then change(q, chunk, c, number, sets.unread, request) end
+            if sets.unread and change then change(q, chunk, number, sets.unread, request) end
         end
         return respond(q, true, results)
     end
 end
 
-local function renew(q, chunk, _, number, set, request)
+local function renew(q, chunk, number, set, request)
     move_deadlines(q, chunk, number, set, function(lease)
         return unread.renewed(lease, q.now + request.deadline_ms, request.max_life_ms)
     end)

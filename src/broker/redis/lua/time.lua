@@ -107,8 +107,8 @@ end
 
 -- Makes a message wait for its next delivery without delay and without counting the last one. What follows it in its key
 -- comes back with it, uncounted too: no deadline has passed at time 0.
-local function put_back(q, chunk, c, index, first)
-    local k = key_of(q, chunk, index)
+local function put_back(q, chunk, index, first)
+    local c, k = chunk.c, key_of(q, chunk, index)
     if not k then return make_ready(q, c, index, first) end
     bring_back(q, c, index, k, 0, 0)
     q.available = true
@@ -405,7 +405,7 @@ local function advance(q)
             chunk.dirty, chunk.noted = true, INFINITE
             for _, lease in ipairs(leases) do
                 end_lease(q, c, lease, lease.set)
-                each(lease.set, function(index) put_back(q, chunk, c, index, false) end)
+                each(lease.set, function(index) put_back(q, chunk, index, false) end)
             end
             redis.call('ZREM', key_for.deadlines(q.key), text_of(c))
         end
