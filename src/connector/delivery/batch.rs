@@ -105,11 +105,17 @@ impl LeaseBatch {
 
     /// Moves the messages from index `at` on into a batch of their own.
     pub fn split_off(&mut self, at: usize) -> Self {
-        let mut rest = Self::new(&self.state, self.profile, self.messages.split_off(at), None);
-        rest.origin = self.origin;
-        rest.session = self.session;
-        rest.permit = self.permit.split(rest.cost());
-        rest
+        let rest = self.messages.split_off(at);
+        self.part(rest)
+    }
+
+    /// Makes a batch of messages that were taken from this one, and moves their memory to it.
+    pub fn part(&mut self, messages: Vec<Leased>) -> Self {
+        let mut part = Self::new(&self.state, self.profile, messages, None);
+        part.origin = self.origin;
+        part.session = self.session;
+        part.permit = self.permit.split(part.cost());
+        part
     }
 
     pub fn append(&mut self, mut other: Self) {

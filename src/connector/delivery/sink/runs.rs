@@ -80,11 +80,7 @@ pub(super) fn split(mut batch: LeaseBatch, is_ordered: bool) -> Vec<Run> {
         }
     }
 
-    let split_off = |(key, messages)| {
-        batch.messages = messages;
-        Run { key, batch: batch.split_off(0) }
-    };
-    runs.into_iter().rev().map(split_off).collect()
+    runs.into_iter().rev().map(|(key, messages)| Run { key, batch: batch.part(messages) }).collect()
 }
 
 impl<S: Sink> Shared<S> {
