@@ -199,8 +199,7 @@ impl Engine for Redis {
 
         // In a task of its own: a caller who goes away leaves no change half done.
         let node = self.node.clone();
-        let changed = crate::util::task::spawn(async move { node.catalog.change(change).await }).await;
-        changed.map_err(|_| EngineError::Unavailable("the change was interrupted".into()))?
+        crate::util::task::spawn(async move { node.catalog.change(change).await }).await?
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

@@ -44,3 +44,10 @@ impl EngineError {
         matches!(self, Self::Full(_) | Self::FanOut(_))
     }
 }
+
+/// A change runs in a task of its own, so that a caller who stops waiting does not leave it half done.
+impl From<tokio::task::JoinError> for EngineError {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::Unavailable(format!("the change was interrupted: {error}"))
+    }
+}

@@ -457,7 +457,7 @@ impl Catalog {
             catalog.apply(&Event::RecordChanged { kind, name });
             outcome
         });
-        task.await.unwrap_or_else(|e| Err(EngineError::Unavailable(format!("the change was interrupted: {e}"))))
+        task.await?
     }
 
     /// Before a change of a topic's route, waits for the publishes of this node that earlier changes have delayed.

@@ -361,16 +361,19 @@ impl Topics {
     /// that some of its subscriptions do not have.
     async fn write_update(&self, next: &StoredTopic, version: u64, sets_retention: bool) -> Result<bool, ConnectorError> {
         let change = written(next, Expect::Version(version))?;
-        let (catalog, retention, topic) = (self.catalog.clone(), self.retention.clone(), next.topic.clone());
+        if !sets_retention {
+            return was_written(self.catalog.change(change).await);
+        }
 
+        let (catalog, retention, topic) = (self.catalog.clone(), self.retention.clone(), next.topic.clone());
         let task = crate::util::task::spawn(async move {
             let is_written = was_written(catalog.change(change).await)?;
-            if is_written && sets_retention {
+            if is_written {
                 retention.align_subscriptions_of(&topic).await?;
             }
             Ok(is_written)
         });
-        task.await.unwrap_or_else(|error| Err(ConnectorError::Unavailable(format!("the change was interrupted: {error}"))))
+        task.await.map_err(EngineError::from)?
     }
 
     /// Stores the history unless the topic has changed since `entry` was read. Either way, the caller must look the topic up again.
