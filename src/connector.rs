@@ -104,7 +104,7 @@ pub(crate) struct NodeParts {
     pub signing_secret: Option<SigningSecret>,
 }
 
-/// What is below all parts. Each part copies the fields that it needs.
+/// What is below all parts. A part that needs only some of the fields copies those.
 struct NodeContext {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
@@ -117,16 +117,10 @@ struct NodeContext {
 
 /// The Pub/Sub operations of one node, on one broker. The transports share it.
 pub struct Connector {
-    broker: Arc<dyn Engine>,
-    options: Arc<ConnectorConfig>,
-    pools: Arc<Pools>,
-    tracer: Option<Arc<Tracer>>,
-    keyring: Arc<Keyring>,
-    audit_log: AuditLog,
+    node: Arc<NodeContext>,
     pub(crate) supervisor: Supervisor,
     /// `None` if the node has no signing secret.
     pub(crate) signing: Option<Arc<Signing>>,
-    pub(crate) encryption: Arc<Encryption>,
     pub(crate) observer: Arc<Observer>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) resources: Arc<Resources>,
@@ -165,7 +159,15 @@ impl Connector {
         ));
         let transforms = Arc::new(Transforms::new(broker.clone(), options.clone(), pools.clone()));
 
-        let node = NodeContext { broker, options, pools, tracer: parts.tracer, keyring, encryption, audit_log: parts.audit_log };
+        let node = Arc::new(NodeContext {
+            broker,
+            options,
+            pools,
+            tracer: parts.tracer,
+            keyring,
+            encryption,
+            audit_log: parts.audit_log,
+        });
         let resources = Arc::new(Resources::new(&node, transforms.clone(), observer.clone(), parts.destinations));
         let undo_cleanup = Arc::new(undo::Cleanup::new(&resources));
         let expiry = Arc::new(Expiry::new(&node, resources.clone(), peers.clone()));
@@ -198,17 +200,10 @@ impl Connector {
         publisher.start(&supervisor);
         delivery.start(&supervisor, peers.clone());
 
-        let NodeContext { broker, options, pools, tracer, keyring, encryption, audit_log } = node;
         Ok(Arc::new(Self {
-            broker,
-            options,
-            pools,
-            tracer,
-            keyring,
-            audit_log,
+            node,
             supervisor,
             signing,
-            encryption,
             observer,
             peers,
             resources,
@@ -237,7 +232,7 @@ impl Connector {
     }
 
     pub(crate) fn engine(&self) -> &Arc<dyn Engine> {
-        &self.broker
+        &self.node.broker
     }
 
     /// What this node counts.
@@ -246,25 +241,29 @@ impl Connector {
     }
 
     pub(crate) fn config(&self) -> &ConnectorConfig {
-        &self.options
+        &self.node.options
     }
 
     /// The node's memory budget and worker slots.
     pub(crate) fn pools(&self) -> &Arc<Pools> {
-        &self.pools
+        &self.node.pools
     }
 
     pub(crate) fn audit_log(&self) -> AuditLog {
-        self.audit_log.clone()
+        self.node.audit_log.clone()
     }
 
     pub(crate) fn keyring(&self) -> &Arc<Keyring> {
-        &self.keyring
+        &self.node.keyring
+    }
+
+    pub(crate) fn encryption(&self) -> &Arc<Encryption> {
+        &self.node.encryption
     }
 
     /// The tracer, where spans are recorded.
     pub(crate) fn tracer(&self) -> Option<&Tracer> {
-        self.tracer.as_deref()
+        self.node.tracer.as_deref()
     }
 }
 

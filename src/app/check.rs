@@ -45,7 +45,7 @@ fn warn_of_chains(parts: &files::Parts) {
 async fn warn_of_missing_keys(sandbox: &Core) -> Result<(), Error> {
     let mut topics = Pages::new(sandbox.broker.as_ref(), Kind::Topic, "projects/");
     while let Some(found) = topics.next_record().await? {
-        let state = record::decode::<StoredTopic>(&found).map(|stored| sandbox.connector.encryption.state_of(&stored.key()));
+        let state = record::decode::<StoredTopic>(&found).map(|stored| sandbox.connector.encryption().state_of(&stored.key()));
         if let Ok(KeyState::Missing(key)) = state {
             let (topic, key) = (&found.name, key.escape_debug());
             eprintln!(

@@ -43,7 +43,7 @@ pub(super) fn follow(config: &Config, connector: &Connector) {
     let reloader = Arc::new(Reloader {
         path,
         broker: connector.engine().clone(),
-        encryption: connector.encryption.clone(),
+        encryption: connector.encryption().clone(),
         rejected: Mutex::default(),
     });
     crate::util::task::spawn(watched.follow_async(FileKind::EncryptionKeys, WARNING, move || reloader.clone().reload()));

@@ -32,20 +32,13 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{dead_letter::Forwarder, outage::OutageDetector, stream::Replacements, subscription_state::States};
 use super::{
-    ConnectorConfig, NodeContext, encryption::Encryption, observer::Observer, peers::Peers, publish::Publisher,
-    resources::Resources, secret::Keyring, supervisor::Supervisor, transforms::Transforms,
+    NodeContext, observer::Observer, peers::Peers, publish::Publisher, resources::Resources, supervisor::Supervisor,
+    transforms::Transforms,
 };
-use crate::{audit::AuditLog, broker::Engine, budget::Pools, telemetry::Tracer};
 
 /// What all deliveries of a node share. The state of each subscription is in its [`SubscriptionState`](subscription_state::SubscriptionState).
 pub(crate) struct Delivery {
-    broker: Arc<dyn Engine>,
-    options: Arc<ConnectorConfig>,
-    pools: Arc<Pools>,
-    tracer: Option<Arc<Tracer>>,
-    keyring: Arc<Keyring>,
-    encryption: Arc<Encryption>,
-    audit_log: AuditLog,
+    node: Arc<NodeContext>,
     resources: Arc<Resources>,
     /// Publishes dead letters and the entries of Redis streams.
     publisher: Arc<Publisher>,
@@ -67,7 +60,7 @@ pub(crate) struct Delivery {
 
 impl Delivery {
     pub(super) fn new(
-        node: &NodeContext,
+        node: &Arc<NodeContext>,
         resources: Arc<Resources>,
         publisher: Arc<Publisher>,
         transforms: Arc<Transforms>,
@@ -76,13 +69,7 @@ impl Delivery {
         supervisor: &Supervisor,
     ) -> Self {
         Self {
-            broker: node.broker.clone(),
-            options: node.options.clone(),
-            pools: node.pools.clone(),
-            tracer: node.tracer.clone(),
-            keyring: node.keyring.clone(),
-            encryption: node.encryption.clone(),
-            audit_log: node.audit_log.clone(),
+            node: node.clone(),
             replacements: Replacements::new(node.broker.clone(), peers.clone()),
             peers,
             resources,
@@ -110,7 +97,8 @@ impl Delivery {
             async move { delivery.erase_destroyed(leadership).await }
         });
 
-        let shared = (self.outages.clone(), self.broker.clone(), supervisor.membership.clone(), peers, self.draining.clone());
+        let shared =
+            (self.outages.clone(), self.node.broker.clone(), supervisor.membership.clone(), peers, self.draining.clone());
         supervisor.spawn_service("outage_detector", move || {
             let (outages, broker, membership, peers, draining) = shared.clone();
             async move {

@@ -10,17 +10,17 @@ use crate::{
 
 impl Connector {
     pub(crate) fn clock_offset(&self) -> Duration {
-        self.broker.controls().map_or(Duration::ZERO, |controls| controls.clock_offset())
+        self.node.broker.controls().map_or(Duration::ZERO, |controls| controls.clock_offset())
     }
 
     /// The broker's time without the emulator's offset, for tokens that other programs check against their own clocks.
     pub(crate) fn real_time_ms(&self) -> u64 {
-        self.broker.now_ms().saturating_sub(self.clock_offset().as_millis() as u64)
+        self.node.broker.now_ms().saturating_sub(self.clock_offset().as_millis() as u64)
     }
 
     /// Moves the clock, and removes the resources that have then expired.
     pub(crate) async fn set_clock_offset(&self, offset: Duration) -> Result<(), ConnectorError> {
-        let controls = self.broker.controls().ok_or(ConnectorError::Unsupported("clock"))?;
+        let controls = self.node.broker.controls().ok_or(ConnectorError::Unsupported("clock"))?;
         let is_set_back = offset < self.clock_offset();
 
         // Two rounds start the periods of the subscriptions that have just been used.
@@ -43,7 +43,7 @@ impl Connector {
     /// Deletes the resources of all projects.
     pub(crate) async fn delete_everything(&self) -> Result<(), ConnectorError> {
         for kind in [Kind::Snapshot, Kind::Subscription, Kind::Topic, Kind::Schema] {
-            let mut pages = Pages::new(self.broker.as_ref(), kind, "projects/");
+            let mut pages = Pages::new(self.node.broker.as_ref(), kind, "projects/");
             while let Some(record) = pages.next_record().await? {
                 match self.delete_resource(kind, &record.name).await {
                     Ok(()) | Err(ConnectorError::NotFound(_)) => {}

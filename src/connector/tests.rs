@@ -135,11 +135,11 @@ async fn nodes_that_start_together_agree_on_the_secret() {
     let broker: Arc<dyn Engine> = Embedded::memory();
     let open = || Connector::start(broker.clone(), Options::default(), Default::default());
     let (a, b, c) = tokio::join!(open(), open(), open());
-    let secret = a.unwrap().keyring.current().clone();
-    assert_eq!(b.unwrap().keyring.current(), &secret);
-    assert_eq!(c.unwrap().keyring.current(), &secret);
+    let secret = a.unwrap().keyring().current().clone();
+    assert_eq!(b.unwrap().keyring().current(), &secret);
+    assert_eq!(c.unwrap().keyring().current(), &secret);
     let other = Connector::start(Embedded::memory(), Options::default(), Default::default()).await.unwrap();
-    assert_ne!(other.keyring.current(), &secret);
+    assert_ne!(other.keyring().current(), &secret);
 }
 
 #[tokio::test]

@@ -64,7 +64,7 @@ pub(super) async fn retire(caller: Authorized, Query(version): Query<Version>) -
     let pending = caller.audit((method::RETIRE_KEY_VERSION, "retire"), "*");
 
     let describe = move |_: &()| format!("no node may encrypt with the key version {}", hex::encode(id));
-    Ok(audited(pending, async move { connector.encryption.retire(id).await }, describe))
+    Ok(audited(pending, async move { connector.encryption().retire(id).await }, describe))
 }
 
 pub(super) async fn reencrypt_audit_log(caller: Authorized, Query(version): Query<Version>) -> Result<Response, ApiError> {

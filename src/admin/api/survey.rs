@@ -57,7 +57,8 @@ pub(super) async fn diagnosis(State(admin): State<Arc<Admin>>, viewer: Viewer) -
 fn topics_with_findings(connector: &Connector, visible: &Visible) -> Vec<TopicFindings> {
     let topics: Vec<_> = connector.monitor.inventory.resources().topics.values().cloned().collect();
     let entry = |summary: &Arc<TopicSummary>| {
-        let findings: Vec<_> = topic::findings(&summary.settings, &connector.encryption).into_iter().map(Finding::from).collect();
+        let findings: Vec<_> =
+            topic::findings(&summary.settings, connector.encryption()).into_iter().map(Finding::from).collect();
         (!findings.is_empty()).then(|| TopicFindings { topic: summary.name.to_string(), findings })
     };
     topics.iter().filter(|summary| visible.contains(summary.name.project())).filter_map(entry).collect()

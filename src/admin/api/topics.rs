@@ -28,7 +28,7 @@ pub(super) async fn diagnosis(
     let (stored, _) = connector.resources.records.read_stored_topic(&name).await?;
     let forecast = connector.expiry.forecast_expiry(&stored).await?;
 
-    let mut findings = topic::findings(&stored, &connector.encryption);
+    let mut findings = topic::findings(&stored, connector.encryption());
     findings.extend(forecast.as_ref().and_then(|forecast| topic::suspended_expiry(&forecast.gaps)));
 
     connector.monitor.inventory.sync().await?;

@@ -21,7 +21,7 @@ pub fn lacks_key(survey: &Survey, item: &Item) -> bool {
 
 /// The finding of a topic that cannot encrypt its messages.
 pub fn finding_of(context: &Context, stored: &StoredTopic) -> Option<Finding> {
-    topic::key_finding(stored, &context.connector.encryption).filter(|finding| causes::is_missing_key(finding.cause.name))
+    topic::key_finding(stored, context.connector.encryption()).filter(|finding| causes::is_missing_key(finding.cause.name))
 }
 
 /// The findings of all topics that the caller sees. A topic may have no subscription whose state would show them.

@@ -100,7 +100,7 @@ fn rows(context: &Context, survey: &Survey, search: &Search) -> Vec<Row> {
             sums,
             published: context.rate(topic.incarnation, Flow::Published),
             lacks_key: sums.lacks_key || keys::finding_of(context, &topic.settings).is_some(),
-            is_unencrypted: is_unencrypted(&topic.settings, &context.connector.encryption),
+            is_unencrypted: is_unencrypted(&topic.settings, context.connector.encryption()),
         }
     };
     context.topics().iter().filter(|topic| search.matches(topic.name.as_str(), &topic.keywords)).map(row).collect()
@@ -173,7 +173,7 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
         frame: context.frame("topics", name.id()),
         resource,
         findings,
-        is_unencrypted: is_unencrypted(&stored, &context.connector.encryption),
+        is_unencrypted: is_unencrypted(&stored, context.connector.encryption()),
         publish_rate: format::rate(context.rate(topic.incarnation, Flow::Published)),
         counters: counters(&totals, topic),
         uncounted_nodes: totals.missing_nodes,
@@ -188,7 +188,7 @@ pub async fn page(Path((project, id)): ResourcePath, context: Context) -> Result
             names::segment(name.as_str())
         ),
         actions,
-        settings: settings(&stored, context.connector.encryption.state_of(&stored.key())),
+        settings: settings(&stored, context.connector.encryption().state_of(&stored.key())),
         labels: topic.labels.clone().into_iter().collect(),
         transforms: topic.message_transforms.clone(),
         schema,

@@ -238,7 +238,7 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
                         topic: TopicState::of(&summary.settings, topic.map(|topic| topic.incarnation)),
                         is_topic_incomplete: topic.is_some_and(|topic| topic.is_incomplete),
                         topic_key: attached_to
-                            .map_or(KeyState::Plain, |topic| connector.encryption.state_of(&topic.settings.key())),
+                            .map_or(KeyState::Plain, |topic| connector.encryption().state_of(&topic.settings.key())),
                         dead_letter_topic: dead_letter_topic.map(|topic| DeadLetterTopic {
                             retention_ms: topic.retention_ms,
                             subscriptions: attached.get(&topic.incarnation).copied().unwrap_or_default(),

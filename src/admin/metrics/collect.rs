@@ -223,7 +223,7 @@ fn reloads(text: &mut dyn Sink) {
 }
 
 fn encryption(text: &mut dyn Sink, connector: &Connector) {
-    let encryption = &connector.encryption;
+    let encryption = connector.encryption();
     let topics: Vec<_> = connector.monitor.inventory.resources().topics.values().cloned().collect();
 
     let mut missing: BTreeSet<_> = encryption.waits().into_iter().map(|wait| wait.key).collect();

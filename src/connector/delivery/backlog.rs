@@ -99,7 +99,7 @@ impl Delivery {
     ) -> Result<Backlog, EngineError> {
         let stats = match known {
             Some(known) => known,
-            None => self.broker.stats(&entry.queue).await?,
+            None => self.node.broker.stats(&entry.queue).await?,
         };
         if entry.timetable.is_none() || stats.undelivered_messages == 0 {
             return Ok(stats.into());
@@ -141,14 +141,14 @@ impl Delivery {
     async fn reuse(&self, entry: &SubscriptionEntry, kept: Option<Kept>) -> Result<Option<Backlog>, EngineError> {
         let Some(kept) = kept else { return Ok(None) };
         let is_outdated = kept.backlog.stats.undelivered_messages == 0
-            && (self.broker.schedule_stats(&entry.queue, Listing::Nothing).await?.unlisted < kept.deferred
-                || kept.next_due_ms.is_some_and(|due_ms| due_ms <= self.broker.now_ms()));
+            && (self.node.broker.schedule_stats(&entry.queue, Listing::Nothing).await?.unlisted < kept.deferred
+                || kept.next_due_ms.is_some_and(|due_ms| due_ms <= self.node.broker.now_ms()));
         Ok((!is_outdated).then_some(kept.backlog))
     }
 
     /// Takes every message that is not deferred for due. The age is that of the last census, or else an upper bound.
     async fn estimate_backlog(&self, state: &SubscriptionState) -> Result<Backlog, EngineError> {
-        let engine = self.broker.schedule_stats(&state.queue, Listing::Nothing).await?;
+        let engine = self.node.broker.schedule_stats(&state.queue, Listing::Nothing).await?;
         let counted_ms = state.censuses.kept.lock().as_ref().and_then(|kept| kept.backlog.stats.oldest_unacked_ms);
         let oldest_ms = counted_ms.max(engine.stats.oldest_unacked_ms);
 
@@ -159,11 +159,11 @@ impl Delivery {
 
     /// Takes a census. It first defers the scheduled messages that it can reach, so that later ones need not read them.
     pub(in crate::connector) async fn count_backlog(&self, entry: &SubscriptionEntry) -> Result<Backlog, ConnectorError> {
-        let Some(timetable) = &entry.timetable else { return Ok(self.broker.stats(&entry.queue).await?.into()) };
+        let Some(timetable) = &entry.timetable else { return Ok(self.node.broker.stats(&entry.queue).await?.into()) };
         let state = self.state(&entry.queue);
         // The latest time could make a stuck message look recent.
         let census =
-            Census { broker: self.broker.as_ref(), entry, timetable, memory: &state.memory, pick_ms: |due| due.earliest_ms };
+            Census { broker: self.node.broker.as_ref(), entry, timetable, memory: &state.memory, pick_ms: |due| due.earliest_ms };
         let can_defer = |counts: &Counts| counts.deferrable > 0 && counts.due < MAX_DUE as u64;
 
         let mut started = Instant::now();

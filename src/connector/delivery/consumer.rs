@@ -265,7 +265,7 @@ impl Consumer {
 
         let role = self.profile.role;
         let controls = &entry.controls;
-        let may_defer = || controls.delay.is_some() || (self.is_ordered && delivery.encryption.has_begun());
+        let may_defer = || controls.delay.is_some() || (self.is_ordered && delivery.node.encryption.has_begun());
         let key_windows = match delivery.ack_order(entry) {
             // Other recipients never pass a failed message, so a failure repeats nothing.
             _ if !role.is_subscriber() => KeyWindows::Never,

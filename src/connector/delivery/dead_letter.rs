@@ -93,14 +93,14 @@ impl Role for Forwarder {
                 .map(|found| (found.name.to_string(), queue_ref(&found)))
         };
         let (names, queues): (Vec<_>, Vec<_>) = records.iter().filter_map(decode).unzip();
-        let quiet = delivery.broker.quiet_stats(&queues).await.unwrap_or_default();
+        let quiet = delivery.node.broker.quiet_stats(&queues).await.unwrap_or_default();
         let mut busy: Vec<_> = names.into_iter().zip(queues).collect();
         busy.retain(|(_, queue)| {
             quiet.get(&queue.incarnation).is_none_or(|stats| stats.dead_letters + stats.outstanding_messages > 0)
         });
         // Reading the statistics also processes expired leases, which can produce dead letters.
         let check = |(name, queue)| async move {
-            delivery.broker.stats(&queue).await.map_or(true, |s| s.dead_letters > 0).then_some(name)
+            delivery.node.broker.stats(&queue).await.map_or(true, |s| s.dead_letters > 0).then_some(name)
         };
         let checks: Vec<_> = busy.into_iter().map(check).collect();
         stream::iter(checks).buffer_unordered(CONCURRENCY).collect::<Vec<_>>().await.into_iter().flatten().collect()
@@ -180,7 +180,7 @@ impl Delivery {
         let mut awaited: Option<HashSet<u64>> = None;
         let mut before = u64::MAX;
         loop {
-            let mut listed = match self.broker.list_dead_letters(&entry.queue, FLUSH_LISTED).await {
+            let mut listed = match self.node.broker.list_dead_letters(&entry.queue, FLUSH_LISTED).await {
                 Err(EngineError::Gone) => return Err(ConnectorError::not_found(name)),
                 listed => listed?,
             };
@@ -220,7 +220,7 @@ impl Delivery {
 
     /// Whether the broker is known to be too full for a batch of a backlog's dead letters.
     async fn lacks_space(&self, topic: &TopicRef, stats: &QueueStats) -> bool {
-        let bulk = self.broker.bulk();
+        let bulk = self.node.broker.bulk();
         let messages = stats.dead_letters.min(BATCH as u64);
         let bytes = messages * stats.backlog_bytes.div_ceil(stats.undelivered_messages.max(1));
 
@@ -255,7 +255,7 @@ impl Delivery {
         let (tier, most) = if self.runs_transforms(&entry).await { (Tier::Long, BATCH) } else { (Tier::Short, most) };
         let account = state.memory.in_tier(tier);
         let room = Room::new(permit.unwrap_or_else(|| account.permit()), FORWARDING.cost, MEMORY_WAIT);
-        let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, most, HOLD, room).await {
+        let Fetched { value: letters, memory } = match self.node.broker.take_dead_letters(&entry.queue, most, HOLD, room).await {
             Err(EngineError::Gone) => return Ok(Forwarded::Nothing),
             fetched => fetched?,
         };
@@ -264,7 +264,7 @@ impl Delivery {
             Ok(permit) => permit,
             Err(shortfall) => return Ok(Forwarded::NoMemory(account, shortfall.bytes)),
         };
-        let held_until_ms = self.broker.now_ms() + HOLD.as_millis() as u64;
+        let held_until_ms = self.node.broker.now_ms() + HOLD.as_millis() as u64;
         let mut batch = LeaseBatch::of_dead_letters(&state, &FORWARDING, letters, held_until_ms, permit);
         let entry = self.resources.current(entry).await?;
         let rejection = match dead_letter_topic(&entry) {
@@ -300,7 +300,7 @@ impl Delivery {
             let from = letter.token.sequence;
             let request =
                 broker::PeekRequest { queue: entry.queue.clone(), from, max_messages: 1, max_bytes: u64::from(u32::MAX) };
-            let mut peek = self.broker.peek(request, Room::unlimited()).await?.value;
+            let mut peek = self.node.broker.peek(request, Room::unlimited()).await?.value;
             let Some(stored) = peek.messages.pop().filter(|found| found.sequence == from) else { return Ok(false) };
             letter.message = stored.message;
         }
@@ -331,7 +331,7 @@ impl Delivery {
         let state = self.state(&source.queue);
         let count = messages.len();
         add(&state.meter.dead_lettered, count as u64);
-        state.activity.dead_lettered(count, self.broker.now_ms());
+        state.activity.dead_lettered(count, self.node.broker.now_ms());
         self.observer.traffic.add(source.queue.incarnation, Flow::DeadLettered, count);
         if self
             .resources

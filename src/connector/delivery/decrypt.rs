@@ -36,7 +36,7 @@ impl Delivery {
         delivers: bool,
     ) -> usize {
         state.has_encrypted_messages.store(true, Relaxed);
-        let mut decryptor = self.encryption.decryptor();
+        let mut decryptor = self.node.encryption.decryptor();
         let mut has_unreadable = false;
         for leased in &mut batch.messages {
             match decryptor.decrypt(&leased.message) {
@@ -48,9 +48,9 @@ impl Delivery {
             return 0;
         }
 
-        let stats = self.broker.stats(&entry.queue).await.unwrap_or_default();
+        let stats = self.node.broker.stats(&entry.queue).await.unwrap_or_default();
         let wait_ms = (MIN_WAIT_MS + stats.undelivered_messages + stats.backlog_bytes / BYTES_PER_MS).min(MAX_WAIT_MS);
-        let verdicts = self.judge_unreadable(state, entry, &batch.messages, self.broker.now_ms() + wait_ms, delivers);
+        let verdicts = self.judge_unreadable(state, entry, &batch.messages, self.node.broker.now_ms() + wait_ms, delivers);
 
         let count = verdicts.iter().filter(|verdict| **verdict != Verdict::Keep).count();
         batch.decide(verdicts).write().await;
@@ -67,7 +67,7 @@ impl Delivery {
         until_ms: u64,
         delivers: bool,
     ) -> Vec<Verdict> {
-        let encryption = &self.encryption;
+        let encryption = &self.node.encryption;
         let (mut kept_keys, mut waiting_keys) = (HashSet::<&str>::new(), HashSet::<&str>::new());
         let mut verdicts = Vec::with_capacity(messages.len());
 
@@ -98,7 +98,7 @@ impl Delivery {
     }
 
     fn report_unreadable(&self, state: &SubscriptionState, entry: &SubscriptionEntry, leased: &Leased) {
-        let (encryption, subscription) = (&self.encryption, entry.subscription.name.as_str());
+        let (encryption, subscription) = (&self.node.encryption, entry.subscription.name.as_str());
         let label = key_of(&leased.message);
         add(&encryption.counters.deferred_messages, 1);
 

@@ -47,7 +47,7 @@ pub(super) struct Unaudited(Mutex<BTreeMap<SubscriptionName, u64>>);
 impl Delivery {
     /// Runs until the node drains, and is idle while no version is destroyed.
     pub(super) async fn erase_destroyed(&self, leadership: Leadership) {
-        let encryption = &self.encryption;
+        let encryption = &self.node.encryption;
         let work = async {
             let mut not_before = Instant::now();
             loop {
@@ -73,7 +73,7 @@ impl Delivery {
 
     async fn sweep(&self, versions: BTreeSet<KeyId>) -> Result<(), ConnectorError> {
         let mut result = Ok(());
-        let mut records = Pages::new(self.broker.as_ref(), Kind::Subscription, "projects/");
+        let mut records = Pages::new(self.node.broker.as_ref(), Kind::Subscription, "projects/");
         while let Some(found) = records.next_record().await? {
             result = result.and(match record::decode::<Subscription>(&found) {
                 Ok(subscription) if subscription.detached => Ok(()),
@@ -84,7 +84,7 @@ impl Delivery {
         }
 
         result?;
-        self.encryption.record_sweep(versions).await
+        self.node.encryption.record_sweep(versions).await
     }
 
     async fn sweep_backlog(&self, subscription: &Subscription, versions: &BTreeSet<KeyId>) -> Result<(), ConnectorError> {
@@ -113,8 +113,8 @@ impl Delivery {
         let barrier = self.seek_barrier(&queue).await?;
 
         let request = PeekRequest { queue: queue.clone(), from, max_messages: PAGE_MESSAGES, max_bytes: PAGE_BYTES };
-        let room = Room::new(self.pools.deliveries.account(OWNER).permit(), COST, MEMORY_WAIT);
-        let Fetched { value: page, memory } = self.broker.peek(request, room).await?;
+        let room = Room::new(self.node.pools.deliveries.account(OWNER).permit(), COST, MEMORY_WAIT);
+        let Fetched { value: page, memory } = self.node.broker.peek(request, room).await?;
         let _memory = memory.map_err(|_| EngineError::Unavailable("the node has no memory to spare".into()))?;
 
         let mut erased = SeqSet::default();
@@ -129,18 +129,18 @@ impl Delivery {
         }
 
         let count = erased.len();
-        self.broker.discard(&queue, erased).await?;
+        self.node.broker.discard(&queue, erased).await?;
         self.count_erased(&subscription.name, count);
         self.observer.traffic.mark_changed(queue.incarnation);
         Ok(page.next)
     }
 
     async fn seek_barrier(&self, queue: &QueueRef) -> Result<Option<u64>, EngineError> {
-        Ok(self.broker.schedule_stats(queue, Listing::Nothing).await?.seek_barrier)
+        Ok(self.node.broker.schedule_stats(queue, Listing::Nothing).await?.seek_barrier)
     }
 
     pub(super) fn count_erased(&self, subscription: &SubscriptionName, count: u64) {
-        add(&self.encryption.counters.erased_messages, count);
+        add(&self.node.encryption.counters.erased_messages, count);
         *self.unaudited.0.lock().entry(subscription.clone()).or_default() += count;
     }
 
@@ -149,7 +149,7 @@ impl Delivery {
         for (subscription, count) in erased {
             let record = Record::new(Actor::system("encryption"), method::ERASE_MESSAGES, subscription.as_str());
             let outcome = format!("{count} messages erased, because their key version was destroyed");
-            self.audit_log.record(&record.with_outcome(Code::Ok, &outcome));
+            self.node.audit_log.record(&record.with_outcome(Code::Ok, &outcome));
         }
     }
 }

@@ -109,14 +109,14 @@ impl Delivery {
     /// [`ConnectorError::NotFound`], [`ConnectorError::Detached`] or [`ConnectorError::NotPullable`].
     pub(in crate::connector) async fn pullable(&self, name: &SubscriptionName) -> Result<Arc<SubscriptionEntry>, ConnectorError> {
         let entry = self.resources.subscription(name).await?;
-        let Err(refusal) = check_pullable(&self.options, &entry) else { return Ok(entry) };
-        let record = self.broker.get(Kind::Subscription, name.as_str()).await?;
+        let Err(refusal) = check_pullable(&self.node.options, &entry) else { return Ok(entry) };
+        let record = self.node.broker.get(Kind::Subscription, name.as_str()).await?;
         if record.is_some_and(|record| record.version == entry.version) {
             return Err(refusal);
         }
         self.resources.catalog.forget_subscription(name.as_str());
         let entry = self.resources.subscription(name).await?;
-        check_pullable(&self.options, &entry).map(|()| entry)
+        check_pullable(&self.node.options, &entry).map(|()| entry)
     }
 
     /// Leases up to `max_messages` messages (at most 1000 and 10 MB), waiting for the first of them for up to `wait`. The
@@ -147,14 +147,14 @@ impl Delivery {
             let state = self.state(&entry.queue);
             if !std::mem::replace(&mut counted, true) {
                 add(&state.meter.pulls, 1);
-                state.activity.pulled(principal, self.broker.now_ms());
+                state.activity.pulled(principal, self.node.broker.now_ms());
             }
             let asked_ms = u64::from(entry.subscription.ack_deadline_seconds) * 1000;
             let wanted = Wanted {
                 messages: max_messages,
                 bytes: MAX_PULL_BYTES as u64,
                 deadline_ms: lease::first_deadline_ms(asked_ms, self.max_lease_life_ms()),
-                max_inflight: self.options.max_inflight_per_subscription,
+                max_inflight: self.node.options.max_inflight_per_subscription,
             };
             let mut batch = match self.pull_from(&entry, &state, wanted, until, search_until).await? {
                 Some(Found::Messages(batch)) => batch,

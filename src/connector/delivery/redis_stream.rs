@@ -29,7 +29,7 @@ const BATCH_BYTES: usize = 1 << 20;
 impl Delivery {
     /// Runs the bridge, if it is enabled, until the node drains.
     pub(crate) fn start_bridge(self: &Arc<Self>, supervisor: &Supervisor) {
-        if self.options.redis_streams {
+        if self.node.options.redis_streams {
             supervisor.spawn_role(self, Bridge);
         }
     }
@@ -47,7 +47,7 @@ impl Role for Bridge {
     async fn select(&self, delivery: &Delivery, kind: Kind, records: Vec<Record>) -> Vec<String> {
         let is_bridged = |found: &Record| match kind {
             Kind::Topic => record::decode::<Topic>(found).is_ok_and(|topic| is_labelled(&topic.labels)),
-            _ => record::decode(found).is_ok_and(|subscription| delivery.options.is_bridged(&subscription)),
+            _ => record::decode(found).is_ok_and(|subscription| delivery.node.options.is_bridged(&subscription)),
         };
         records.into_iter().filter(is_bridged).map(|found| found.name).collect()
     }

@@ -60,7 +60,7 @@ impl Delivery {
                     tracing::debug!(subscription = %name, "message transform {function}: {reason}");
                     let (id, _) = EncodedMessage::sealed(&leased.message).unwrap_or_default();
                     add(&state.meter.transform_failures, 1);
-                    state.activity.transform_failed(name, entry.version, &function, reason, id, self.broker.now_ms());
+                    state.activity.transform_failed(name, entry.version, &function, reason, id, self.node.broker.now_ms());
                     failed_keys.extend((key != 0).then_some(key));
                     Verdict::Nack(backoff(entry, leased.token.attempt))
                 }

@@ -66,7 +66,7 @@ impl Delivery {
     }
 
     async fn seek_to(self: &Arc<Self>, name: &SubscriptionName, target: SeekTo, by: SeekBy) -> Result<u64, ConnectorError> {
-        let arrived_ms = self.broker.now_ms();
+        let arrived_ms = self.node.broker.now_ms();
         let (stored, version) = self.resources.records.read_stored_subscription(name).await?;
         let entry = Arc::new(SubscriptionEntry::new(stored.clone(), version)?);
         let subscription = &entry.subscription;
@@ -98,7 +98,7 @@ impl Delivery {
         }
         self.resources.checkpoints.restart_for(subscription.incarnation).await?;
 
-        let has_addressed = addressed::is_marked(self.broker.as_ref(), &subscription.topic).await?;
+        let has_addressed = addressed::is_marked(self.node.broker.as_ref(), &subscription.topic).await?;
         if let (SeekTarget::Snapshot(snapshot), Some(sources), true) = (target, sources, has_addressed) {
             return self.seek_with_sources(stored, &entry, snapshot, sources).await.map(|()| 0);
         }
@@ -143,7 +143,7 @@ impl Delivery {
         let is_wanted = |message: &EncodedMessage, published_ms: u64| afterwards.accepts(message, published_ms);
         let mut omitted = Vec::new();
         if !sources.is_empty() {
-            omitted = self.broker.omitted_by_seek(&entry.queue, snapshot, &is_wanted, MAX_PUBLISH_BYTES).await?;
+            omitted = self.node.broker.omitted_by_seek(&entry.queue, snapshot, &is_wanted, MAX_PUBLISH_BYTES).await?;
         }
 
         // Copies follow the rest of the backlog. A client repeats a seek that takes too long, and each attempt would add its own.
@@ -178,7 +178,7 @@ impl Delivery {
             return self.seek_delayed(entry, target, filter, operation).await;
         }
 
-        let outcome = self.broker.seek(&entry.queue, target, filter).await;
+        let outcome = self.node.broker.seek(&entry.queue, target, filter).await;
         self.conclude_seek(entry, target, outcome).await
     }
 
@@ -209,7 +209,7 @@ impl Delivery {
         operation: Operation,
     ) -> Result<DelayedSeek, ConnectorError> {
         let begun = Box::pin(self.resources.retention.align_with(name, IntentStep::Begin(operation))).await;
-        let now_ms = self.broker.now_ms();
+        let now_ms = self.node.broker.now_ms();
         let intent = begun.as_ref().ok().and_then(|stored| stored.replay_history.intent);
         let mut seek = DelayedSeek {
             operation,
@@ -241,8 +241,8 @@ impl Delivery {
         let (report, reported) = oneshot::channel();
         let recording = self.tasks.spawn(task::boxed(self.clone().record_when_ended(name.clone(), seek, reported)));
         let outcome = match cutoff {
-            Some(cutoff) => self.broker.replay(&entry.queue, cutoff, filter).await,
-            None => self.broker.seek(&entry.queue, target, filter).await,
+            Some(cutoff) => self.node.broker.replay(&entry.queue, cutoff, filter).await,
+            None => self.node.broker.seek(&entry.queue, target, filter).await,
         };
         let _ = report.send(outcome.is_ok());
         self.conclude_seek(entry, target, outcome).await?;

@@ -28,7 +28,7 @@ impl Delivery {
         }
         let entry = self.resources.subscription(name).await?;
         let state = self.state(&entry.queue);
-        state.usage.record(self.broker.now_ms());
+        state.usage.record(self.node.broker.now_ms());
 
         let outcomes = self.acknowledge_on(&entry, &state, ack_ids).await?;
         self.verdict(entry, ack_ids, &outcomes).await
@@ -47,7 +47,7 @@ impl Delivery {
         let deadline_ms = self.extension_ms(seconds)?;
         let entry = self.resources.subscription(name).await?;
         let state = self.state(&entry.queue);
-        state.usage.record(self.broker.now_ms());
+        state.usage.record(self.node.broker.now_ms());
 
         let outcomes = self.modify_on(&entry, &state, ack_ids, |_| deadline_ms).await?;
         self.verdict(entry, ack_ids, &outcomes).await
@@ -55,7 +55,7 @@ impl Delivery {
 
     /// Checks one deadline of a ModifyAckDeadline; answers milliseconds.
     pub(in crate::connector) fn extension_ms(&self, seconds: i32) -> Result<u64, ConnectorError> {
-        lease::extension_ms(seconds, self.options.min_ack_extension_seconds).map_err(|error| match error.low {
+        lease::extension_ms(seconds, self.node.options.min_ack_extension_seconds).map_err(|error| match error.low {
             0 => error.into(),
             low => ConnectorError::ShortExtension { passed: error.passed, low },
         })
@@ -85,7 +85,7 @@ impl Delivery {
         if entry.subscription.enable_message_ordering
             && let Some(lease) = read.tokens.iter().map(|token| token.lease).min()
         {
-            state.activity.acked_lease(lease, self.broker.now_ms());
+            state.activity.acked_lease(lease, self.node.broker.now_ms());
         }
 
         let lane = if self.ack_order(entry) == AckOrder::ByKey { &state.acks_by_key } else { &state.acks };
@@ -137,7 +137,7 @@ impl Delivery {
         let change = |(token, index)| DeadlineChange {
             token,
             deadline_ms: deadline_ms(index),
-            backoff: self.options.nack_backoff(),
+            backoff: self.node.options.nack_backoff(),
             max_life_ms: self.max_lease_life_ms(),
             order: self.ack_order(entry),
         };
@@ -149,7 +149,7 @@ impl Delivery {
             if nack { nacked.push(*outcome) } else { extended.push(*outcome) }
         }
         if !nacked.is_empty() {
-            state.activity.nacked(nacked.len(), self.broker.now_ms());
+            state.activity.nacked(nacked.len(), self.node.broker.now_ms());
         }
         state.meter.settled(&state.meter.nacked, &nacked);
         state.meter.settled(&state.meter.extended, &extended);
@@ -160,18 +160,18 @@ impl Delivery {
     /// The order that the acks and nacks of a subscription's clients keep.
     pub(super) fn ack_order(&self, entry: &SubscriptionEntry) -> AckOrder {
         let subscription = &entry.subscription;
-        let repeats_acked = self.options.redeliver_acked_successors && !subscription.enable_exactly_once_delivery;
+        let repeats_acked = self.node.options.redeliver_acked_successors && !subscription.enable_exactly_once_delivery;
         if repeats_acked && subscription.enable_message_ordering { AckOrder::ByKey } else { AckOrder::Any }
     }
 
     /// The longest life of one lease, milliseconds; 0 is without bound.
     pub(in crate::connector) fn max_lease_life_ms(&self) -> u64 {
-        u64::from(self.options.max_ack_extension_seconds) * 1000
+        u64::from(self.node.options.max_ack_extension_seconds) * 1000
     }
 
     fn read(&self, entry: &SubscriptionEntry, state: &SubscriptionState, ack_ids: &[String]) -> Result<Read, ConnectorError> {
         let exactly_once = entry.subscription.enable_exactly_once_delivery;
-        let own_only = exactly_once && self.options.exactly_once_scope == Scope::Node;
+        let own_only = exactly_once && self.node.options.exactly_once_scope == Scope::Node;
         let mut read = Read { tokens: Vec::with_capacity(ack_ids.len()), invalid: Vec::new() };
         for (index, ack_id) in ack_ids.iter().enumerate() {
             match state.signer.read(ack_id) {

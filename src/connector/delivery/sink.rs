@@ -130,7 +130,7 @@ impl Source {
     async fn changed(&mut self, at: Option<Instant>) {
         tokio::select! {
             Some(()) = OptionFuture::from(at.map(sleep_until)) => {}
-            Ok(()) = self.clock.changed(), if self.delivery.options.emulator => {}
+            Ok(()) = self.clock.changed(), if self.delivery.node.options.emulator => {}
             () = self.entry.retired() => {}
             () = self.stop.cancelled() => {}
         }
@@ -146,7 +146,7 @@ async fn served(
     let mut backoff = BACKOFF;
     loop {
         match stop.run_until_cancelled(delivery.resources.subscription(name)).await? {
-            Ok(entry) => return serves(&delivery.options, &entry).then_some(entry),
+            Ok(entry) => return serves(&delivery.node.options, &entry).then_some(entry),
             Err(ConnectorError::NotFound(_)) => return None,
             Err(_) => _ = backoff.wait_unless(stop).await,
         }

@@ -200,9 +200,12 @@ impl Delivery {
             }
         };
         let state = self.state(&entry.queue);
-        let limits =
-            Limits::new(opening.max_outstanding_messages, opening.max_outstanding_bytes, self.options.max_outstanding_messages)
-                .capped(MAX_STREAM_MESSAGES);
+        let limits = Limits::new(
+            opening.max_outstanding_messages,
+            opening.max_outstanding_bytes,
+            self.node.options.max_outstanding_messages,
+        )
+        .capped(MAX_STREAM_MESSAGES);
         let life = self.stream_life(timing.closes_by, timing.client_timeout);
 
         let consumer = outgoing::consumer(&state, &client);
@@ -230,7 +233,7 @@ impl Delivery {
 
     /// Returns the length of the stream's leases in milliseconds, and its subscription.
     async fn accept(&self, opening: &Opening) -> Result<(u64, Arc<SubscriptionEntry>), ConnectorError> {
-        let deadline_ms = self.options.stream_deadline_ms(opening.stream_ack_deadline_seconds)?;
+        let deadline_ms = self.node.options.stream_deadline_ms(opening.stream_ack_deadline_seconds)?;
         let entry = self.pullable(&opening.subscription).await?;
         if self.draining.is_cancelled() {
             return Err(ConnectorError::Closing);
@@ -239,7 +242,7 @@ impl Delivery {
     }
 
     fn stream_life(&self, closes_by: Option<Instant>, client_timeout: Option<Duration>) -> Duration {
-        let configured = Duration::from_secs(self.options.stream_close_seconds);
+        let configured = Duration::from_secs(self.node.options.stream_close_seconds);
         let limit = closes_by.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
         if limit <= configured {
             return limit;

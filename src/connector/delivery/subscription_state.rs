@@ -100,7 +100,7 @@ impl Delivery {
         let name = queue.subscription_name();
         let idle = Arc::new(IdleConsumers::default());
         let state = Arc::new(SubscriptionState {
-            broker: self.broker.clone(),
+            broker: self.node.broker.clone(),
             tasks: self.tasks.clone(),
             draining: self.draining.clone(),
             unwritten: Unwritten::default(),
@@ -109,19 +109,25 @@ impl Delivery {
             returns: Returns::default(),
             vacancies: Vacancies::default(),
             traffic: self.observer.traffic.clone(),
-            memory: self.pools.deliveries.account(&name),
+            memory: self.node.pools.deliveries.account(&name),
             name,
             warnings: Throttle::default(),
             dead_letter_warnings: Throttle::default(),
             has_encrypted_messages: AtomicBool::new(false),
             queue: queue.clone(),
-            signer: Signer::new(self.keyring.clone(), self.options.node_id.clone(), queue),
+            signer: Signer::new(self.node.keyring.clone(), self.node.options.node_id.clone(), queue),
             meter: self.observer.meters.subscriptions.get(&queue.channel),
             activity: self.observer.activity(queue),
-            usage: self.observer.uses.of(queue.incarnation, self.broker.now_ms()),
-            acks: Lane::new(Acks(AckOrder::Any), self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
-            acks_by_key: Lane::new(Acks(AckOrder::ByKey), self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
-            changes: Lane::new(Changes, self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
+            usage: self.observer.uses.of(queue.incarnation, self.node.broker.now_ms()),
+            acks: Lane::new(Acks(AckOrder::Any), self.node.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
+            acks_by_key: Lane::new(
+                Acks(AckOrder::ByKey),
+                self.node.broker.clone(),
+                queue.clone(),
+                self.tasks.clone(),
+                idle.clone(),
+            ),
+            changes: Lane::new(Changes, self.node.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
             idle,
         });
         states.known.insert(queue.incarnation, state.clone());

@@ -19,7 +19,7 @@ pub(super) type Settling<'t> = Vec<(Box<Batch<'t>>, Vec<Facts>)>;
 impl Delivery {
     /// The time, where spans are recorded.
     pub(super) fn traced_now(&self) -> Option<u64> {
-        self.tracer.as_ref().map(|_| now_nanos())
+        self.node.tracer.as_ref().map(|_| now_nanos())
     }
 
     /// Messages are on their way to a client, below `parent`, since `began`.
@@ -30,7 +30,7 @@ impl Delivery {
         began: Option<u64>,
         messages: &[Delivered],
     ) {
-        let Some(tracer) = self.tracer.as_deref().filter(|_| !messages.is_empty()) else { return };
+        let Some(tracer) = self.node.tracer.as_deref().filter(|_| !messages.is_empty()) else { return };
         let created = messages.iter().map(|delivered| Origin::of(&delivered.message));
         let (project, id) = (subscription.project(), subscription.id());
         let Some(batch) = tracer.start(parent, Operation::RECEIVE, project, id, created) else { return };
@@ -50,7 +50,7 @@ impl Delivery {
         ack_ids: &[String],
         operation: impl Fn(usize) -> Operation,
     ) -> Settling<'_> {
-        let Some(tracer) = self.tracer.as_deref() else { return Vec::new() };
+        let Some(tracer) = self.node.tracer.as_deref() else { return Vec::new() };
         let name = &entry.subscription.name;
         let begin = |wanted| {
             let ids = ack_ids.iter().enumerate().filter(|(index, _)| operation(*index) == wanted).map(|(_, id)| id.as_str());

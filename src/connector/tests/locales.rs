@@ -41,6 +41,6 @@ async fn a_stored_function_is_kept_and_reported_but_cannot_be_changed() {
         findings.iter().any(|finding| finding.cause.name == "transform_locale_unsupported" && finding.evidence == expected)
     };
     let (stored, _) = node.resources.records.read_stored_topic(&topic_name("t11")).await.unwrap();
-    assert!(is_named(diagnosis::topic::findings(&stored, &node.encryption)));
+    assert!(is_named(diagnosis::topic::findings(&stored, node.encryption())));
     assert!(is_named(node.diagnostics.diagnose(&subscription_name("s11"), Reveal::default()).await.unwrap().findings));
 }

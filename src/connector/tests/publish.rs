@@ -45,7 +45,7 @@ async fn the_results_of_filters_count_against_the_memory_budget() {
         rig.connector.create_subscription(draft).await.unwrap();
     }
     let topic = topic_name("t11");
-    let pools = &rig.connector.pools;
+    let pools = &rig.connector.node.pools;
     let reserve = |bytes| {
         Some(Reservation::new(pools, RequestKind::Other))
             .filter(|other| other.grow(bytes, || Some(topic.as_str().to_owned())).is_ok())

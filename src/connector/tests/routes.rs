@@ -51,7 +51,7 @@ async fn a_publish_reserves_memory_for_its_recipients_only() {
         rig.connector.create_subscription(draft).await.unwrap();
     }
 
-    let pools = &rig.connector.pools;
+    let pools = &rig.connector.node.pools;
     for recipients in [2, 100] {
         let encode = |number: usize| EncodedMessage::encode(b"m", [("tenant", (number % recipients).to_string().as_str())], "");
         let messages: Vec<_> = (0..1000).map(|number| encode(number).wire().clone()).collect();

@@ -9,7 +9,7 @@ const KEY: &str = "projects/p/locations/l/keyRings/r/cryptoKeys/k";
 
 fn add_key(rig: &Rig) {
     let key = EncryptionKey { versions: vec![KeyVersion::new(1, [7; 32])], projects: Projects(["p1".to_owned()].into()) };
-    rig.connector.encryption.set_keys(EncryptionKeys { keys: [(KEY.to_owned(), key)].into(), ..Default::default() });
+    rig.connector.node.encryption.set_keys(EncryptionKeys { keys: [(KEY.to_owned(), key)].into(), ..Default::default() });
 }
 
 fn text<T: std::fmt::Debug>(result: Result<T, Error>) -> String {

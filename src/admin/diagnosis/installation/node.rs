@@ -88,7 +88,7 @@ fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
 /// One line for each key or version, however many topics and subscriptions need it.
 fn missing_keys(connector: &Connector) -> Vec<String> {
     let mut resources = BTreeMap::<_, Vec<_>>::new();
-    for Wait { resource, key, version } in connector.encryption.waits() {
+    for Wait { resource, key, version } in connector.encryption().waits() {
         let needed = version.map_or_else(|| key.clone(), |version| format!("version {version} of {key}"));
         resources.entry(needed).or_default().push(resource);
     }
@@ -101,7 +101,7 @@ fn missing_keys(connector: &Connector) -> Vec<String> {
 }
 
 fn different_keys(connector: &Connector) -> Option<NodeFinding> {
-    let (age, evidence) = connector.encryption.differences()?;
+    let (age, evidence) = connector.encryption().differences()?;
     let severity = if age < KEYS_ROLLOUT { State::Warning } else { State::Error };
     finding(causes::ENCRYPTION_KEYS_DIFFER, severity, "The nodes have different encryption keys.", evidence)
 }

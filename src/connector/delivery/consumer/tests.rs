@@ -161,7 +161,7 @@ async fn simulate(Scenario { members, longest_response, fault, mut random }: Sce
     let end = Instant::now() + LENGTH;
     while Instant::now() < end {
         sleep(SAMPLE_INTERVAL).await;
-        let used = world.node.pools.deliveries.usage(0).used;
+        let used = world.node.pools().deliveries.usage(0).used;
         assert!(used <= max_used, "{used} bytes are in use");
         world.history.lock().samples.push(Sample { at: Instant::now(), used });
     }
@@ -276,7 +276,7 @@ async fn a_large_push_is_not_leased_until_it_can_await_its_response() {
 
     let hold = |number| {
         let name = format!("projects/other{number}/subscriptions/s");
-        let mut permit = world.node.pools.deliveries.account(&name).in_tier(Tier::Response).permit();
+        let mut permit = world.node.pools().deliveries.account(&name).in_tier(Tier::Response).permit();
         permit.try_resize(32 << 10).then_some(permit)
     };
     let held: Vec<_> = (0..).map_while(hold).collect();
@@ -296,7 +296,7 @@ async fn an_open_file_keeps_its_memory_until_another_subscription_waits() {
     tokio::spawn(Owner::new(&world, &name, 0, 0, StdRng::seed_from_u64(0)).await.run(Behavior::Export));
     sleep(LENGTH).await;
 
-    let pool = &world.node.pools.deliveries;
+    let pool = &world.node.pools().deliveries;
     assert!(pool.usage(0).used >= 2_000_000);
     let waiter = pool.account("projects/other/subscriptions/large").in_tier(Tier::Long);
     timeout(LENGTH, waiter.acquire(CAPACITY)).await.expect("the file is written");

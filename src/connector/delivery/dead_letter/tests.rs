@@ -185,7 +185,7 @@ async fn dead_letters_of_a_failed_node(rig: &Rig) -> (SubscriptionName, Subscrip
     }
 
     let queue = rig.connector.resources.subscription(&sub).await.unwrap().queue.clone();
-    assert_eq!(rig.connector.broker.dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
+    assert_eq!(rig.connector.node.broker.dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
     (sub, watch)
 }
 
@@ -234,7 +234,7 @@ async fn a_seek_does_not_wait_for_messages_that_fail_after_it_began() {
     let fail_and_take = async |text: &str| {
         rig.publish(&[text]).await;
         exhaust(&rig, &sub).await;
-        rig.connector.broker.dead_letters(&queue, 1, HOLD).await.unwrap().remove(0).token
+        rig.connector.node.broker.dead_letters(&queue, 1, HOLD).await.unwrap().remove(0).token
     };
     let earlier = fail_and_take("earlier").await;
     rig.publish(&["pending"]).await;
@@ -248,7 +248,7 @@ async fn a_seek_does_not_wait_for_messages_that_fail_after_it_began() {
 
     // The clock stands still, so this hold never ends.
     fail_and_take("later").await;
-    rig.connector.broker.settle_dead_letters(&queue, &[earlier], true).await.unwrap();
+    rig.connector.node.broker.settle_dead_letters(&queue, &[earlier], true).await.unwrap();
     purge.await.unwrap();
     assert_eq!(rig.backlog(&sub).await, 0);
 }
@@ -264,7 +264,7 @@ async fn a_dropped_batch_stays_held_and_an_unwritten_verdict_still_removes_it() 
     let delivery = &rig.connector.delivery;
     let state = delivery.state(&rig.connector.resources.subscription(&sub).await.unwrap().queue);
     let take = async || {
-        let letters = delivery.broker.take_dead_letters(&state.queue, BATCH, HOLD, Room::unlimited()).await.unwrap().value;
+        let letters = delivery.node.broker.take_dead_letters(&state.queue, BATCH, HOLD, Room::unlimited()).await.unwrap().value;
         LeaseBatch::of_dead_letters(&state, &FORWARDING, letters, u64::MAX, None)
     };
 

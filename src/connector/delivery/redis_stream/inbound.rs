@@ -41,7 +41,7 @@ pub(super) struct Inbound {
 impl Inbound {
     pub fn open(delivery: Arc<Delivery>, name: TopicName) -> Option<Self> {
         let channel: Arc<str> = name.short().into();
-        let stream = delivery.broker.redis_extras()?.native_stream(Direction::Inbound, &channel)?;
+        let stream = delivery.node.broker.redis_extras()?.native_stream(Direction::Inbound, &channel)?;
         let source = LockedStream::new(stream, delivery.observer.meters.topics.get(&channel).redis_stream.clone());
         Some(Self { delivery, name, source, rejected: Vec::new(), finished: Vec::new() })
     }
@@ -85,7 +85,7 @@ impl Inbound {
 
     /// Reads as many entries as the topic's share of the memory allows, and at least one.
     async fn read(&self) -> Result<(Vec<Entry>, Permit), Halt> {
-        let account = self.delivery.pools.requests.account(self.name.as_str());
+        let account = self.delivery.node.pools.requests.account(self.name.as_str());
         let mut bytes = (account.room() / COPIES / 2).clamp(MIN_BATCH_BYTES, BATCH_BYTES);
         loop {
             let mut permit = timeout(MEMORY_WAIT, account.acquire(bytes * COPIES)).await.map_err(|_| Halt::Blocked)?;

@@ -109,7 +109,7 @@ impl SerialSink for Outbound {
 
 impl Outbound {
     pub fn open(delivery: Arc<Delivery>, subscription: &SubscriptionState) -> Option<Self> {
-        let stream = delivery.broker.redis_extras()?.native_stream(Direction::Outbound, &subscription.queue.channel)?;
+        let stream = delivery.node.broker.redis_extras()?.native_stream(Direction::Outbound, &subscription.queue.channel)?;
         Some(Self {
             delivery,
             target: LockedStream::new(stream, subscription.meter.redis_stream.clone()),
@@ -126,7 +126,7 @@ impl Outbound {
     }
 
     async fn messages_to_lease(&self, entry: &SubscriptionEntry, kept: &LeaseBatch) -> Result<usize, Halt> {
-        let capacity = self.delivery.options.redis_streams_max_length.saturating_sub(self.target.lock().await?);
+        let capacity = self.delivery.node.options.redis_streams_max_length.saturating_sub(self.target.lock().await?);
         self.target.meter.paused.store(u64::from(capacity == 0), Relaxed);
         let capacity = capacity.min(BATCH_MESSAGES as u64) as usize;
         self.state.lock().capacity = capacity;
@@ -141,7 +141,7 @@ impl Outbound {
             Some(oldest) if is_leased(oldest) && is_kept(oldest) => Ok(0),
             Some(oldest) if !matches!(oldest.standing, DeliveryState::Waiting | DeliveryState::InLine) => {
                 // Unlike a peek, this processes expired leases and backoffs.
-                self.delivery.broker.stats(&entry.queue).await?;
+                self.delivery.node.broker.stats(&entry.queue).await?;
                 Err(Halt::Blocked)
             }
             _ => Ok(if is_full(kept) { 0 } else { capacity }),
@@ -182,6 +182,6 @@ impl Outbound {
 
     async fn peek(&self, entry: &SubscriptionEntry, max_messages: usize) -> Result<Vec<Peeked>, Halt> {
         let request = PeekRequest { queue: entry.queue.clone(), from: 0, max_messages, max_bytes: 2 * BATCH_BYTES as u64 };
-        Ok(self.delivery.broker.peek(request, Room::without_contents()).await?.value.messages)
+        Ok(self.delivery.node.broker.peek(request, Room::without_contents()).await?.value.messages)
     }
 }

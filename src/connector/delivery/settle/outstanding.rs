@@ -17,7 +17,7 @@ impl Delivery {
     pub(crate) async fn has_valid_lease(&self, name: &SubscriptionName, ack_ids: &[&str]) -> Result<bool, ConnectorError> {
         // An ID names its subscription separately from the incarnation, which only the record has.
         let any_incarnation = QueueRef { channel: name.short().into(), incarnation: 0 };
-        let signer = Signer::new(self.keyring.clone(), self.options.node_id.clone(), &any_incarnation);
+        let signer = Signer::new(self.node.keyring.clone(), self.node.options.node_id.clone(), &any_incarnation);
         if !ack_ids.iter().any(|id| matches!(signer.read(id), Ok(_) | Err(AckIdError::Former))) {
             return Ok(false);
         }
@@ -27,7 +27,7 @@ impl Delivery {
         let tokens: Vec<_> = ack_ids.iter().filter_map(|id| state.signer.read(id).ok()).map(|id| id.token).collect();
 
         for batch in tokens.chunks(BATCH) {
-            let outcomes = self.known(&entry, self.broker.ack_order(&entry.queue, batch).await)?;
+            let outcomes = self.known(&entry, self.node.broker.ack_order(&entry.queue, batch).await)?;
             if outcomes.iter().any(|outcome| *outcome != Outcome::Invalid) {
                 return Ok(true);
             }

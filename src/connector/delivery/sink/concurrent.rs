@@ -317,7 +317,7 @@ impl<S: Sink> Driver<S> {
         }
 
         // Under an ordering key or a low limit on outstanding messages, the next delivery waits for this one's ack.
-        let max_inflight = entry.controls.max_inflight(self.source.delivery.options.max_inflight_per_subscription);
+        let max_inflight = entry.controls.max_inflight(self.source.delivery.node.options.max_inflight_per_subscription);
         let can_ack_later = consumer.is_none() && max_inflight > MAX_UNWRITTEN as u64;
 
         let delivery = async move {

@@ -210,7 +210,7 @@ impl Incoming {
             // Deleted and created again: another subscription, although of the same name.
             return Err(ConnectorError::not_found(name));
         }
-        check_pullable(&self.delivery.options, &entry)?;
+        check_pullable(&self.delivery.node.options, &entry)?;
         if entry.is_retired() {
             tokio::time::sleep(CHANGING_PAUSE).await;
         }
@@ -240,7 +240,7 @@ impl Incoming {
         // The messages that these acks make room for get the new deadline.
         let stream_deadline = match request.stream_ack_deadline_seconds {
             0 => Ok(()),
-            seconds => self.delivery.options.stream_deadline_ms(seconds).map(|ms| self.shared.set_deadline_ms(ms)),
+            seconds => self.delivery.node.options.stream_deadline_ms(seconds).map(|ms| self.shared.set_deadline_ms(ms)),
         };
         let entry = self.shared.entry();
         self.acknowledge(&entry, ack_ids).await?;

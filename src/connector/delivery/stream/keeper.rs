@@ -151,7 +151,7 @@ impl Keeper {
         if tokens.is_empty() {
             return Ok(Vec::new());
         }
-        self.delivery.broker.change_unread(&self.state.queue, tokens, action).await
+        self.delivery.node.broker.change_unread(&self.state.queue, tokens, action).await
     }
 
     /// Learns which messages the client has read. Returns whether it still holds one of those.

@@ -91,7 +91,7 @@ impl Outgoing {
         alive: oneshot::Sender<()>,
         parent: Option<SpanContext>,
     ) -> Self {
-        let registration = state.activity.connect(Some(shared.stream.clone()), delivery.broker.now_ms());
+        let registration = state.activity.connect(Some(shared.stream.clone()), delivery.node.broker.now_ms());
         let gauge = StreamGauge::open(state.meter.clone());
         let outage = delivery.outages.subscribe(&state.queue);
         let progress = shared.retirement.register(consumer.session().clone());
@@ -180,7 +180,7 @@ impl Outgoing {
         if !ordered {
             return budget;
         }
-        let window = limits.window(messages, bytes).min(self.delivery.options.max_inflight_per_subscription);
+        let window = limits.window(messages, bytes).min(self.delivery.node.options.max_inflight_per_subscription);
         let unreserved = FairShare::new(window, messages).unreserved;
         let shared = self.sharing.update(window, unreserved == 0, Instant::now());
         self.consumer.shared_window = shared.then_some(window);
@@ -263,7 +263,8 @@ impl Outgoing {
             return Ok(None);
         };
         let deadline_ms = lease::first_deadline_ms(deadline_ms, self.delivery.max_lease_life_ms());
-        let wanted = Wanted { messages, bytes, deadline_ms, max_inflight: self.delivery.options.max_inflight_per_subscription };
+        let wanted =
+            Wanted { messages, bytes, deadline_ms, max_inflight: self.delivery.node.options.max_inflight_per_subscription };
         let held_nothing = self.consumer.session().outstanding_messages() == 0;
         let began = Instant::now();
         let found = self.consumer.lease(&self.delivery, &entry, wanted).await?;
@@ -284,7 +285,7 @@ impl Outgoing {
     }
 
     fn is_live(&self, batch: &LeaseBatch) -> bool {
-        batch.deadline_at_ms() > Some(self.delivery.broker.now_ms())
+        batch.deadline_at_ms() > Some(self.delivery.node.broker.now_ms())
     }
 
     async fn take_over(&mut self) -> Result<(), ConnectorError> {
@@ -305,7 +306,7 @@ impl Outgoing {
     fn respond(&mut self, mut batch: LeaseBatch) -> Response {
         let fitting = flow_control::fitting(batch.messages.iter().map(|l| l.message.len()), MAX_RESPONSE_BYTES);
         let carried = (fitting < batch.messages.len()).then(|| batch.split_off(fitting));
-        let left_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(self.delivery.broker.now_ms());
+        let left_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(self.delivery.node.broker.now_ms());
         let (leased, permit) = batch.send();
         self.consumer.cooldown.record_delivery(&leased);
         self.sharing.record(leased.len());
@@ -314,7 +315,7 @@ impl Outgoing {
 
         self.shared.hand(batch, carried, Duration::from_millis(left_ms), &leased, std::mem::take(&mut self.was_limited));
         let messages: Vec<_> = leased.into_iter().map(|l| self.state.deliver(l)).collect();
-        if self.delivery.tracer.is_some() {
+        if self.delivery.node.tracer.is_some() {
             self.delivery.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);
         }
         (

@@ -530,7 +530,7 @@ async fn a_client_that_stops_reading_at_a_ping_does_not_hold_up_messages() {
 async fn a_stream_stops_waiting_for_the_memory_of_a_message_that_has_gone() {
     let rig = Rig::new().await;
     let sub = rig.subscription("full", |_| {}).await;
-    let pool = &rig.connector.pools.deliveries;
+    let pool = &rig.connector.node.pools.deliveries;
     // This fills the subscription's own share. The message needs 18 MB.
     let mut held = pool.account(sub.as_str()).permit();
     held.resize((pool.usage(0).capacity / 16 * 15 - 17_000_000) / 2);

@@ -259,7 +259,7 @@ mod tests {
         let rig = Rig::new().await;
         let table = Arc::new(Table::default());
         table.insert(POISON, &rig.topic("bad").await);
-        tokio::spawn(run(Arc::downgrade(&rig.connector.publisher), table.clone(), rig.connector.pools.requests.clone()));
+        tokio::spawn(run(Arc::downgrade(&rig.connector.publisher), table.clone(), rig.connector.node.pools.requests.clone()));
         eventually(|| async { table.panics.load(SeqCst) > 0 }).await;
         table.insert(2, &rig.topic("good").await);
         eventually(|| async { *table.published.lock() == [2] }).await;

@@ -209,7 +209,7 @@ impl Owner {
 
     fn record_abandonment(&self) {
         let history = &mut *self.world.history.lock();
-        let waiters = self.world.node.pools.deliveries.usage(usize::MAX).waiters;
+        let waiters = self.world.node.pools().deliveries.usage(usize::MAX).waiters;
         if !waiters.iter().any(|(name, _)| history.exports.contains(name)) {
             history.abandonments.push(Instant::now());
         }

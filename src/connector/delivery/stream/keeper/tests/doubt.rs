@@ -42,7 +42,7 @@ async fn jobs_that_follow_a_purge_run_once() {
         world.run(3, [&mut worker], 150 * SECOND).await;
 
         let delivery = &world.rig.connector.delivery;
-        let now = SeekTo::Time(Span::from_ms(delivery.broker.now_ms()));
+        let now = SeekTo::Time(Span::from_ms(delivery.node.broker.now_ms()));
         delivery.seek(&world.subscription, Some(now), SeekBy::PublishTime).await.unwrap();
         world.step().await;
         world.rig.publish(&["later"; 3]).await;
