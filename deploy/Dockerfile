@@ -1,5 +1,5 @@
 # syntax=docker/dockerfile:1
-# From the root of the repository: docker build -f deploy/Dockerfile -t landline:0.10.0 .
+# From the root of the repository: docker build -f deploy/Dockerfile -t landline:0.11.0 .
 # To skip compiling, add --build-context build=DIRECTORY with an unpacked release archive.
 
 ARG BUILD_IMAGE=rust:1-bookworm

@@ -15,7 +15,7 @@ x-server: &server
   build:
     context: ..
     dockerfile: deploy/Dockerfile
-  image: landline:0.10.0
+  image: landline:0.11.0
   restart: unless-stopped
   # Long enough to drain the node and close the broker.
   stop_grace_period: 60s
