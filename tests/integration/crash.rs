@@ -5,6 +5,7 @@ mod failovers;
 mod faults;
 mod final_acks;
 pub mod installation;
+mod lease_end;
 mod load;
 mod long_run;
 mod matrix;

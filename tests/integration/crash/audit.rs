@@ -8,13 +8,13 @@ use std::{
 
 use super::{
     final_acks::FinalAcks,
+    lease_end::lease_end_ms,
     load::{DUE, Rules, unix_ms},
     rule::{Breach, Rule, assert_none},
 };
 use crate::fixture::Received;
 
-/// A message that was not given back is not due again before its lease of 10 s ends. The lease began before it was received;
-/// on a busy machine some seconds pass between the two.
+/// A message that was not given back does not come again so soon after it was received, unless its lease has ended.
 const EARLY: Duration = Duration::from_secs(3);
 /// A message given back whose next delivery nobody received is due again after this.
 const LEASE: Duration = Duration::from_secs(10);
@@ -28,6 +28,7 @@ const HISTORY: usize = 30;
 struct Fate {
     deliveries: u32,
     last: Instant,
+    lease_end_ms: u64,
     last_attempt: i32,
     confirmed_nacks: i32,
     /// Given back since the last delivery; whether that was confirmed is another matter.
@@ -52,6 +53,7 @@ impl Fate {
         Self {
             deliveries: 0,
             last: Instant::now(),
+            lease_end_ms: 0,
             last_attempt: 0,
             confirmed_nacks: 0,
             returned: false,
@@ -250,8 +252,9 @@ impl Audit {
         let fate = page.fates.entry(payload).or_insert_with(Fate::new);
         let sure = fate.deliveries > 0 && !books.forgetting && books.forgot.is_none_or(|at| fate.last > at);
         let since = now - fate.last;
+        let is_early = since < EARLY && unix_ms() < fate.lease_end_ms;
         // Without exactly-once, the ack of a delivery that is over counts as well, and may overtake the next on its way.
-        let over = rules.takes_back() || !sure || since >= EARLY;
+        let over = rules.takes_back() || !sure || !is_early;
         let fresh = !rules.exactly_once && now - fate.acked_at < LEASE;
         if fate.acked && is_ack_final && !(fresh && over) {
             let excuse = if fresh { Excuse::LostLease } else { fate.overtaken(&rules) };
@@ -260,7 +263,7 @@ impl Audit {
         if fate.held && sure {
             of_lease.push("came while its lease of 600 s was confirmed".to_owned());
         }
-        if sure && !rules.takes_back() && !fate.returned && since < EARLY {
+        if sure && !rules.takes_back() && !fate.returned && is_early {
             of_lease.push(format!("came again after {since:?} and nobody had given it back"));
         }
         if let Some(at) = fate.nacked_at.filter(|_| sure)
@@ -282,7 +285,7 @@ impl Audit {
         }
         fate.note("delivered");
         fate.deliveries += 1;
-        (fate.last, fate.last_attempt) = (now, attempt);
+        (fate.last, fate.last_attempt, fate.lease_end_ms) = (now, attempt, lease_end_ms(&received.ack_id));
         if !sure {
             // A nack of a lease that was forgotten is confirmed, and nothing came of it.
             fate.confirmed_nacks = attempt.saturating_sub(1).max(0);
