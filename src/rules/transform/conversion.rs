@@ -18,6 +18,8 @@ pub(super) fn arguments<'js>(
 ) -> rquickjs::Result<(Object<'js>, Object<'js>)> {
     let attributes = Object::new(ctx.clone())?;
     for (key, value) in message.attributes() {
+        // Given as bytes, the key `é` would name the property `Ã©` if the interpreter knows that one.
+        let key = rquickjs::String::from_str(ctx.clone(), key)?.into_value();
         attributes.prop(key, changeable(value))?;
     }
 
@@ -81,8 +83,10 @@ pub(super) fn result(
     let attributes: Value<'_> = object.get("attributes")?;
     let mut pairs = Vec::new();
     if let Some(attributes) = attributes.as_object() {
-        for pair in attributes.props::<String, Value<'_>>() {
+        // The library's own conversion of a key is unchecked, and ends at a NUL.
+        for pair in attributes.props::<rquickjs::String<'_>, Value<'_>>() {
             let (key, value) = pair?;
+            let Some(key) = unicode(&key)? else { return shape("the key of an attribute is not valid Unicode".into()) };
             let Some(value) = value.as_string() else {
                 let kind = value.type_name();
                 return shape(format!(

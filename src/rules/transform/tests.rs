@@ -41,6 +41,14 @@ fn a_function_sees_the_message_and_changes_it() {
     assert_eq!(attributes, [("b", "2"), ("seen", "17 2026-01-31T12:00:00Z key")]);
 }
 
+#[test]
+fn every_key_of_an_attribute_passes_unchanged() {
+    // The last two have the same bytes, in Latin-1 and in UTF-8.
+    let attributes = [("7", "1"), ("k\0a", "2"), ("k\0b", "3"), ("\u{1F600}", "4"), ("\u{c3}\u{a9}", "5"), ("\u{e9}", "6")];
+    let returned = call("function f(m) { return m; }", &EncodedMessage::encode(b"data", attributes, "")).unwrap().unwrap();
+    assert_eq!(returned.attributes().collect::<Vec<_>>(), attributes);
+}
+
 /// The first lines of `cases.js` say how `node.txt` is recorded.
 #[test]
 fn common_built_ins_have_the_results_of_node() {
@@ -140,6 +148,8 @@ fn what_is_no_message_is_an_error_that_says_so() {
         ("function f() { return { data: 'x', attributes: { n: 1 } }; }", "the attribute 'n'"),
         ("function f() { return { data: 'x', attributes: 'y' }; }", "attributes of the returned message"),
         ("function f() { return { data: '\\ud800' }; }", "not valid Unicode"),
+        ("function f() { return { data: 'x', attributes: { k: '\\ud800' } }; }", "the attribute 'k' is not valid Unicode"),
+        ("function f() { return { data: 'x', attributes: { 'k\\ud800': 'v' } }; }", "key of an attribute is not valid Unicode"),
     ] {
         let TransformError::Shape(text) = error(code) else { panic!("{code}: {:?}", error(code)) };
         assert!(text.contains(part), "{code}: {text}");
