@@ -27,6 +27,12 @@ def refresh(page: Page) -> None:
     page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
 
 
+def resize(page: Page, width: int) -> None:
+    """The charts follow the window in the next frame, so this waits for the start of the one after it."""
+    page.set_viewport_size({"width": width, "height": 800})
+    page.evaluate("new Promise(drawn => requestAnimationFrame(() => requestAnimationFrame(drawn)))")
+
+
 def picture(page: Page, name: str) -> None:
     if os.environ.get("CONSOLE_PICTURES"):
         page.screenshot(path=PICTURES / f"{name}.png", full_page=True)
@@ -342,7 +348,7 @@ class Pages(unittest.TestCase):
             anna.goto(self.nodes[0].admin + path)
             anna.evaluate("document.querySelectorAll('details').forEach(details => details.open = true)")
             for width in 1200, 990, 360:
-                anna.set_viewport_size({"width": width, "height": 800})
+                resize(anna, width)
                 picture(anna, f"long-{number}-{width}")
                 with self.subTest(path=path.replace(name, "NAME"), width=width):
                     checked = "html, .card, .notice, article, .scroll:has(.records, .resources), .records td, .holders td"
