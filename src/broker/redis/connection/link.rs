@@ -32,6 +32,7 @@ use crate::{
         redis::{
             address::{Arrangement, Endpoint},
             durability::Status,
+            lineage::Succession,
         },
     },
     model::meter::add,
@@ -211,7 +212,7 @@ impl Shards {
         Ok(live)
     }
 
-    async fn recheck(&self, link: &Link, live: &mut Live) -> Result<(), String> {
+    async fn recheck(&self, link: &Link, live: &mut Live, succession: &mut Succession) -> Result<(), String> {
         let earlier = link.status.lock().clone();
         let with_config = earlier.as_ref().is_none_or(|earlier| earlier.should_read_config(&self.address, self.durability));
         let mut status = Status::read(&mut live.connection, with_config).await.map_err(|e| e.to_string())?;
@@ -222,13 +223,19 @@ impl Shards {
 
         self.check_primary(&mut live.connection, &status).await?;
         self.observe_replicas(link, live, &status.replication).await;
-        self.recheck_on_new_connection(link, live, status).await
+        self.recheck_on_new_connection(link, live, status, succession).await
     }
 
     /// Fails if a single address now leads to the primary's successor, and repeats the test of a hidden sync policy.
     ///
     /// A new connection can fail while the open one works, as at `maxclients` or during a change of password. That proves nothing.
-    async fn recheck_on_new_connection(&self, link: &Link, live: &Live, mut status: Status) -> Result<(), String> {
+    async fn recheck_on_new_connection(
+        &self,
+        link: &Link,
+        live: &Live,
+        mut status: Status,
+        succession: &mut Succession,
+    ) -> Result<(), String> {
         if self.address.arrangement != Arrangement::Single && !status.needs_sync_test(&self.address, self.durability) {
             return Ok(());
         }
@@ -238,7 +245,7 @@ impl Shards {
         if reached.run == status.run {
             self.test_sync(&link.endpoint, &mut connection, &mut status).await;
             *link.status.lock() = Some(status);
-        } else if reached.replication.is_primary && reached.lineage.replaces(&status.lineage) {
+        } else if reached.replication.is_primary && succession.should_follow(&reached.lineage, &status.lineage, Instant::now()) {
             return Err("the address leads to another primary".into());
         }
         Ok(())
@@ -296,10 +303,11 @@ async fn reconnect(shards: &Weak<Shards>, link: &Link, generation: u64) -> Optio
 
 /// Rechecks the server until it fails a check, and then drops the connection.
 async fn monitor(shards: &Weak<Shards>, link: &Link, live: &mut Live) -> Option<()> {
+    let mut succession = Succession::default();
     loop {
         let _ = tokio::time::timeout(RECHECK_INTERVAL, link.recheck.notified()).await;
         let shards = shards.upgrade()?;
-        if let Err(error) = shards.recheck(link, live).await {
+        if let Err(error) = shards.recheck(link, live, &mut succession).await {
             tracing::debug!(server = %live.server, error, "Redis failed a check");
             shards.broken(link, live.generation);
             return Some(());
