@@ -67,7 +67,7 @@ pub(crate) struct Common {
     #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     pub expires_in: Option<Duration>,
 
-    /// Convert a directory from release 0.8.0, so that a clone without its secrets can apply changes
+    /// Convert a directory from an earlier release, so that a clone without its secrets can apply changes
     #[arg(long, conflicts_with_all = ["app", "team", "expires_in"])]
     pub convert: bool,
 
