@@ -87,8 +87,10 @@ pub(crate) enum InitError {
     NoRedis,
     #[error("this installation does not encrypt messages; to begin, run `landline init` again with --encrypt")]
     NoEncryption,
-    #[error("values.yaml leaves the signing secret to the chart; to keep it in this directory, set auth.signingSecret to {0}")]
-    NoSigningSecret(String),
+    #[error(
+        "values.yaml leaves the signing secret to the chart; first move it to this directory, as in \"Rotating secrets\" in the manual"
+    )]
+    NoSigningSecret,
     #[error("{}: must begin with postgres://USER:PASSWORD@HOST/DATABASE, with only letters, digits, - and _ in the user", .0.display())]
     BrokerUrl(PathBuf),
     #[error("can't run {0}: {1}")]

@@ -28,5 +28,5 @@ pub(super) fn rotate(directory: &Directory) -> Result<(), InitError> {
 pub(super) fn check_used(directory: &Directory, setup: &Setup) -> Result<(), InitError> {
     let Platform::Kubernetes(cluster) = &setup.platform else { return Ok(()) };
     let name = Secret::Signing.object(cluster);
-    if directory.read(VALUES)?.contains(&name) { Ok(()) } else { Err(InitError::NoSigningSecret(name)) }
+    if directory.read(VALUES)?.contains(&name) { Ok(()) } else { Err(InitError::NoSigningSecret) }
 }

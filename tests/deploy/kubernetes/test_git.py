@@ -86,8 +86,20 @@ class TwoClones(Guide):
 
             self.within(self.second, "git pull", "sed -i s,localhost/released,localhost/landline, values.yaml", PUSH, UPGRADE)
             self.wait_for_rollout()
+            self.move_the_signing_secret()
             self.work_together(traffic)
             self.apply_as_a_controller()
+
+    def move_the_signing_secret(self) -> None:
+        self.assertIn("Rotating secrets", self.within(self.first, "git pull; landline secrets rotate signing 2>&1 || true"))
+
+        copy, install = manual(SECRETS, "A signing secret that the chart generated")[:2]
+        self.within(self.first, copy, r"sed -i 's/^auth:$/&\n  signingSecret: landline-signing/' values.yaml", PUSH, install)
+        self.wait_for_rollout()
+        self.within(self.second, "git pull")
+
+        generated, moved = (self.secret_file(name, "signing-secret.key") for name in ("landline-generated", "landline-signing"))
+        self.assertEqual((moved, len(moved)), (generated, 64))
 
     def work_together(self, traffic: Traffic) -> None:
         containers = self.containers()
