@@ -38,11 +38,11 @@ def objects(manifests: str) -> dict[str, dict]:
 
 
 def secret_texts(directory: Path) -> set[str]:
-    """The passwords of a directory, and a line from the middle of each private key."""
+    """The passwords of a directory, and a line from the middle of each key."""
     texts = {(directory / "password").read_text().strip(), re.findall(r":(\w+)@", (directory / "broker-url").read_text())[0]}
     keys = [path.read_text() for path in directory.glob("*.key")]
     keys += [json.loads(path.read_text()).get("private_key", "") for path in directory.glob("*.json")]
-    return texts | {key.splitlines()[2] for key in keys if key}
+    return texts | {lines[len(lines) // 2] for lines in map(str.splitlines, keys) if lines}
 
 
 class TwoClones(Guide):
