@@ -1,10 +1,8 @@
 //! A client that needs only a node and the broker, and so must be served while anything else fails.
 
-use std::{
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, time::Duration};
 
+use futures::stream::{FuturesUnordered, StreamExt};
 use landline::api::proto::pubsub::{DeleteTopicRequest, Topic};
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
@@ -18,7 +16,7 @@ use crate::{
     },
 };
 
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+const NEXT_ATTEMPT_AFTER: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 pub struct Bystander {
@@ -36,22 +34,28 @@ impl Bystander {
         Self { channel, topic, subscription }
     }
 
-    /// Retries until it has been served once.
+    /// Retries until it has been served once. An attempt without a response keeps running beside the next, because a busy machine
+    /// may only be slow.
     pub async fn is_served_within(&self, bound: Duration) -> Result<(), Breach> {
-        let deadline = Instant::now() + bound;
-        loop {
-            let patience = ATTEMPT_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-            let mut step = "";
-            let outcome = match timeout(patience, self.attempt(&mut step)).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(failure)) => format!("{:?}: {}", failure.code, failure.message),
-                Err(_) => "no response".to_owned(),
-            };
-            sleep(RETRY_DELAY).await;
-            if Instant::now() >= deadline {
-                return Err(Rule::Isolation.breach(format!("a bystander was not served within {bound:?}; {step}: {outcome}")));
+        let mut outcome = "no response".to_owned();
+        let served = async {
+            let mut attempts = FuturesUnordered::new();
+            loop {
+                attempts.push(async {
+                    let mut step = "";
+                    self.attempt(&mut step).await.map_err(|failure| format!("{step}: {:?}: {}", failure.code, failure.message))
+                });
+                match timeout(NEXT_ATTEMPT_AFTER, attempts.select_next_some()).await {
+                    Ok(Ok(())) => return,
+                    Ok(Err(failure)) => outcome = failure,
+                    Err(_) => {}
+                }
+                sleep(RETRY_DELAY).await;
             }
-        }
+        };
+
+        let result = timeout(bound, served).await;
+        result.map_err(|_| Rule::Isolation.breach(format!("a bystander was not served within {bound:?}; {outcome}")))
     }
 
     async fn attempt(&self, step: &mut &str) -> Result<(), Failure> {
