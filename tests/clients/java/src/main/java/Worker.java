@@ -4,8 +4,11 @@ import com.google.api.gax.grpc.GrpcTransportChannel;
 import com.google.api.gax.rpc.FixedTransportChannelProvider;
 import com.google.cloud.pubsub.v1.MessageReceiver;
 import com.google.cloud.pubsub.v1.Subscriber;
+import com.google.cloud.pubsub.v1.SubscriptionAdminClient;
+import com.google.cloud.pubsub.v1.SubscriptionAdminSettings;
 import io.grpc.ManagedChannel;
 import io.grpc.ManagedChannelBuilder;
+import java.io.IOException;
 import java.time.Duration;
 import java.util.Scanner;
 import java.util.concurrent.CompletableFuture;
@@ -14,9 +17,9 @@ import java.util.concurrent.TimeUnit;
 /** A worker of the subscriber matrix. See matrix/worker.py for its commands and output. */
 public final class Worker {
   /** The arguments are the subscription, the limit, the streams and the ack deadline. */
-  public static void main(String[] arguments) {
-    String address = System.getenv("PUBSUB_EMULATOR_HOST");
-    ManagedChannel channel = ManagedChannelBuilder.forTarget(address).usePlaintext().build();
+  public static void main(String[] arguments) throws IOException {
+    loadClasses(arguments);
+    ManagedChannel channel = connect();
     Subscriber subscriber = build(channel, arguments);
 
     System.out.println("ready");
@@ -30,12 +33,37 @@ public final class Worker {
     }
   }
 
+  /** The first call takes seconds of CPU time, which all workers would need at their start. */
+  private static void loadClasses(String[] arguments) throws IOException {
+    ManagedChannel channel = connect();
+    SubscriptionAdminSettings settings =
+        SubscriptionAdminSettings.newBuilder()
+            .setTransportChannelProvider(provider(channel))
+            .setCredentialsProvider(NoCredentialsProvider.create())
+            .build();
+    try (SubscriptionAdminClient client = SubscriptionAdminClient.create(settings)) {
+      client.getSubscription(subscription(arguments));
+    }
+    channel.shutdownNow();
+  }
+
+  private static ManagedChannel connect() {
+    String address = System.getenv("PUBSUB_EMULATOR_HOST");
+    return ManagedChannelBuilder.forTarget(address).usePlaintext().build();
+  }
+
+  private static FixedTransportChannelProvider provider(ManagedChannel channel) {
+    return FixedTransportChannelProvider.create(GrpcTransportChannel.create(channel));
+  }
+
+  private static String subscription(String[] arguments) {
+    return "projects/shop/subscriptions/" + arguments[0];
+  }
+
   private static Subscriber build(ManagedChannel channel, String[] arguments) {
-    String name = "projects/shop/subscriptions/" + arguments[0];
     Subscriber.Builder builder =
-        Subscriber.newBuilder(name, receiver())
-            .setChannelProvider(
-                FixedTransportChannelProvider.create(GrpcTransportChannel.create(channel)))
+        Subscriber.newBuilder(subscription(arguments), receiver())
+            .setChannelProvider(provider(channel))
             .setCredentialsProvider(NoCredentialsProvider.create());
 
     long limit = Long.parseLong(arguments[1]);
