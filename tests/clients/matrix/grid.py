@@ -3,8 +3,9 @@
 import math
 
 from cell import FAULTS, Batch, Cell
-from clients import DEFAULT_LIMIT
+from clients import DEFAULT_LIMIT, NODE_JS
 from record import Outcome
+from rules import Cost
 
 CLIENTS = ["python", "node5", "node", "go", "java", "rust", "plain"]
 # Node.js 6 with `maxStreams: 1`, as the manual recommends.
@@ -19,6 +20,27 @@ ROUNDS = 3
 # In the middle of the second round, and no multiple of an ack deadline.
 EVENT_SECONDS = JOB_SECONDS + 8
 MAX_SLOWDOWN = 1.25
+
+# Each of these allows a cell a further round.
+UNEVEN = Cost(
+    "node-js-limit-per-stream",
+    "using/flow-control.md#flow-control-and-long-jobs",
+    lambda cell: cell.client == "node" and cell.limit != 1 and cell.stream_count > 1 and cell.workers > 1,
+)
+COSTS = [
+    UNEVEN,
+    Cost(
+        "python-idle-threads",
+        "using/flow-control.md#flow-control-and-long-jobs",
+        lambda cell: cell.client == "python" and cell.limit != 1,
+    ),
+    # Node.js runs several messages of a key at once.
+    Cost(
+        "key-restarts-with-one-message",
+        "using/ordering.md#when-a-message-is-redelivered",
+        lambda cell: cell.client in NODE_JS and cell.ordering_keys > 0 and cell.event in FAULTS,
+    ),
+]
 
 
 def combine(event: str, client: str, limit: int, workers: int, mode: str = "unordered") -> Cell:
@@ -78,19 +100,21 @@ def ideal_seconds(cell: Cell) -> int:
     return JOB_SECONDS * (ROUNDS + (cell.event == "killed-worker"))
 
 
-def extra_rounds(cell: Cell, outcome: Outcome) -> int:
-    """Python leaves up to a fifth of its limit unused. Five Node.js 6 streams take jobs that another worker could start."""
-    if cell.limit == 1:
-        return 0
+def max_seconds(cell: Cell, outcome: Outcome) -> float:
+    rounds = 1 if any(cost.applies_to(cell) for cost in COSTS) else 0
+    if UNEVEN.applies_to(cell):
+        rounds = max(rounds, math.ceil(outcome.runs_of_busiest_worker / cell.worker_limit) - ROUNDS)
+    return MAX_SLOWDOWN * ideal_seconds(cell) + JOB_SECONDS * rounds
 
-    if cell.client == "node" and cell.stream_count > 1 and cell.workers > 1:
-        return max(math.ceil(outcome.runs_of_busiest_worker / cell.worker_limit) - ROUNDS, 1)
-    return 1 if cell.client == "python" else 0
+
+def costs(cell: Cell, outcome: Outcome) -> list[str]:
+    """The names of those that explain why a cell was slow."""
+    is_slow = outcome.seconds > MAX_SLOWDOWN * ideal_seconds(cell)
+    return [cost.name for cost in COSTS if is_slow and cost.applies_to(cell)]
 
 
 def problems(cell: Cell, outcome: Outcome, previous: Outcome | None, is_timed: bool) -> list[str]:
     has_kill = cell.event in FAULTS
-    max_seconds = MAX_SLOWDOWN * ideal_seconds(cell) + JOB_SECONDS * extra_rounds(cell, outcome)
     # While Go stops, it nacks a job that arrives between its last ack and the end of its stream.
     max_attempt = 2 if (cell.client, cell.event) == ("go", "resubscribe") else 1
 
@@ -99,13 +123,13 @@ def problems(cell: Cell, outcome: Outcome, previous: Outcome | None, is_timed: b
         "attempts": outcome.max_attempt > max_attempt and not has_kill,
         "dead letters": outcome.dead_letters > 0,
         "unfinished": outcome.unfinished > 0,
-        "slow": is_timed and not has_kill and max_seconds < outcome.seconds < math.inf,
+        "slow": is_timed and not has_kill and max_seconds(cell, outcome) < outcome.seconds < math.inf,
         "worse than the previous release": previous and is_worse(cell, outcome, previous),
     }
     return [problem for problem, is_found in found.items() if is_found]
 
 
 def is_worse(cell: Cell, outcome: Outcome, other: Outcome) -> bool:
-    """Times within the allowed slowdown count as equal, as do those within a job's duration of each other."""
-    is_slower = outcome.seconds > max(MAX_SLOWDOWN * ideal_seconds(cell), other.seconds + JOB_SECONDS)
+    """Times that the cell is allowed count as equal, as do those within a job's duration of each other."""
+    is_slower = outcome.seconds > max(max_seconds(cell, outcome), other.seconds + JOB_SECONDS)
     return is_slower or outcome.repeats > other.repeats or outcome.dead_letters > other.dead_letters

@@ -135,8 +135,11 @@ class Run:
 
     def report_grid_cell(self, cell: Cell, folder: Path, outcome: Outcome, previous: Outcome | None = None) -> list[Task]:
         problems = grid.problems(cell, outcome, previous, is_timed=not self.options.short)
-        print_outcome(cell.name, cell, outcome, ", ".join(problems))
+        costs = grid.costs(cell, outcome)
+        self.costs.update(costs)
+        print_outcome(cell.name, cell, outcome, ", ".join(problems + [f"cost {name}" for name in costs]))
         if previous:
+            self.costs.update(f"{name} on the previous release" for name in grid.costs(cell, previous))
             print_outcome("  the previous release", cell, previous, str(folder) if problems else "")
 
         self.results["failed" if problems else "passed"].append(cell.name)
@@ -172,7 +175,7 @@ class Run:
         for kind, names in results.items():
             if names and kind != "passed":
                 print(f"{kind}:", *names, sep="\n  ")
-        for name, count in self.costs.items():
+        for name, count in sorted(self.costs.items()):
             print(f"{count} with the cost {name}")
 
         counts = ", ".join(f"{len(results[kind])} {kind}" for kind in ["passed", "failed", "unconfirmed", "errors"])

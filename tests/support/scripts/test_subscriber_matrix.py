@@ -204,7 +204,7 @@ class Judging(unittest.TestCase):
                 self.assertIn("repeats without a fault", problems(cell, twin, repeats=1), cell.name)
 
     def test_each_cost_is_in_the_manual(self):
-        for cost in rules.COSTS:
+        for cost in rules.COSTS + grid.COSTS:
             page, anchor = cost.section.split("#")
             headings = re.findall(r"(?m)^#+ (.*)", (ROOT / "docs" / page).read_text())
             self.assertIn(anchor, [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings], cost.name)
@@ -217,6 +217,29 @@ class Judging(unittest.TestCase):
         self.assertFalse(rules.needs_twin(CELL, CLEAN))
         for figure in ["repeats", "dead_letters", "lost_attempts", "unfinished", "at_once"]:
             self.assertTrue(rules.needs_twin(CELL, replace(CLEAN, **{figure: 6})), figure)
+
+
+class Comparing(unittest.TestCase):
+    def problems(self, cell, **figures):
+        return grid.problems(cell, Outcome(**figures), Outcome(seconds=75), is_timed=True)
+
+    def test_a_further_round_passes_only_with_a_named_cost(self):
+        for cell, costs in [
+            (grid.combine("none", "python", 5, 1), ["python-idle-threads"]),
+            (grid.combine("close", "node", 10, 2), ["node-js-limit-per-stream"]),
+            (grid.combine("killed-node", "node", 5, 1, "ordered"), ["key-restarts-with-one-message"]),
+            (grid.combine("none", "python", 1, 1), []),
+            (grid.combine("none", "node", 5, 1, "ordered"), []),
+            (grid.combine("killed-node", "go", 5, 1, "ordered"), []),
+        ]:
+            self.assertEqual(grid.costs(cell, Outcome(seconds=101)), costs, cell.name)
+            self.assertEqual("worse than the previous release" in self.problems(cell, seconds=101), not costs, cell.name)
+            self.assertEqual(grid.costs(cell, Outcome(seconds=76)), [], cell.name)
+
+    def test_a_cost_excuses_neither_two_further_rounds_nor_a_repeat(self):
+        cell = grid.combine("killed-node", "python", 5, 1)
+        self.assertEqual(self.problems(cell, seconds=126), ["worse than the previous release"])
+        self.assertEqual(self.problems(cell, seconds=101, repeats=1), ["repeated", "worse than the previous release"])
 
 
 class Pool(unittest.TestCase):
